@@ -22,7 +22,7 @@ START_TIMEOUT = 180
 
 
 class Cluster:
-    """A running cluster. It uses only commands and files that release 0.1.0 has, except for options."""
+    """A running cluster. Apart from options, it uses only commands and files of the previous release."""
 
     def __init__(self, build: Build, directory: Path, settings: Mapping[str, str]) -> None:
         self.build, self.dir = build, directory

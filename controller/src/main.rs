@@ -398,7 +398,7 @@ fn timeouts() -> anyhow::Result<Timeouts> {
     };
     text.to_str().and_then(Timeouts::parse).with_context(|| {
         format!(
-            "{TEST_TIMEOUTS} must be NAME=SECONDS,... with the names failed-clone-retention, resync-backoff and transfer-lease, not {}",
+            "{TEST_TIMEOUTS} must be NAME=SECONDS,... with names such as resync-backoff, not {}",
             text.display()
         )
     })
@@ -440,6 +440,11 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
                         name = %settings.name, dir = %storage.dir.display(), cluster = %backup.cluster_id, at = %backup.at,
                         entry = backup.applied, "restored a new cluster from the backup"
                     );
+                    for loss in &backup.sealed {
+                        tracing::warn!(
+                            "without the authority.pem from the time of the backup, the restore lacks {loss}"
+                        );
+                    }
                     settings
                 }
             };

@@ -6,6 +6,7 @@
 //!   controllers still respond.
 //! * The new cluster starts a new timeline, in which every volume is locked until its replicas have been
 //!   reported.
+//! * Its tokens, logins and initiators are held until the nodes have reported what was revoked since the backup.
 //! * Repeating an interrupted restore starts it from the beginning, and no controller runs on a partial
 //!   restore.
 
@@ -15,7 +16,7 @@ use stor_api::backup::{self, BackupError, Description};
 use stor_catalogue::recovery::NewTimeline;
 use stor_catalogue::{Action, Catalogue, Command, Rejected, ca};
 use stor_cluster::cluster::{ClusterError, now};
-use stor_cluster::credentials;
+use stor_cluster::{catalogue_backup, credentials};
 use stor_raft::{Origin, RestoreError, Timing, probe_peer};
 use thiserror::Error;
 use uuid::Uuid;
@@ -71,7 +72,7 @@ pub enum FailedRestore {
 }
 
 /// Restores the cluster in `dir`. Not cancel-safe: await it to completion. Calling it again restarts the
-/// restore.
+/// restore. The returned description lists as sealed only what was not restored.
 pub async fn restore(
     dir: &Path,
     setup: SetupOptions,
@@ -87,14 +88,18 @@ pub async fn restore(
     let settings = Settings::begin_restore(dir, setup, &backup_id(&described))?;
     stor_raft::discard(dir)?;
     let temp_path = dir.join(TEMP_FILE);
-    let description = backup::extract(file, &temp_path)?;
+    let mut description = backup::extract(file, &temp_path)?;
     let origin = stor_raft::examine::<Catalogue>(&temp_path).await?;
     if !force {
         reject_if_running(&origin).await?;
     }
+    let authority = credentials::create_ca(dir, ca_file).map_err(StartError::from)?;
+    let unsealed = catalogue_backup::unseal_secrets(&temp_path, &authority).await;
+    if unsealed.map_err(ClusterError::from)? {
+        description.sealed.clear();
+    }
     stor_raft::restore::<Catalogue>(dir, &settings.peer(), &temp_path).await?;
     std::fs::remove_file(&temp_path).map_err(|error| file_error(&temp_path, error))?;
-    credentials::create_ca(dir, ca_file).map_err(StartError::from)?;
     begin_timeline(dir, &settings, &description, timing).await?;
     Ok((settings.complete(dir)?, description))
 }
@@ -170,6 +175,9 @@ async fn begin_timeline(
             principal: None,
             action: Action::BeginTimeline(NewTimeline {
                 holds_requests: true,
+                holds_access: true,
+                // No cluster has averaged one event in each millisecond since 1970.
+                first_number: now().timestamp().map(|time| time.as_millisecond().unsigned_abs()),
                 id: Uuid::new_v4(),
                 backup_index: backup.applied,
                 backup_at: backup.at.clone(),

@@ -12,10 +12,27 @@ pub(crate) const STATUS_PORT: u16 = 2050;
 /// Publish context key for the server's `IP:PORT`. It marks a volume that nodes mount over NFS. The access mode
 /// cannot, because the kubelet passes only the first mode of a PersistentVolume.
 pub(crate) const SERVER: &str = "nfsServer";
+/// Publish context key for the export's mount key.
+///
+/// The server admits only connections that show this key. The kernel's client has no option for a secret, but every
+/// call names its machine, as it was named at the mount. So the node plugin mounts under a name that begins with the
+/// key, which no unprivileged user can read.
+pub(crate) const MOUNT_KEY: &str = "nfsMountKey";
 
 /// Mount options that apply to the clients. The kubelet adds `context` for SELinux.
 const CLIENT_OPTIONS: &str = "ac acdirmax acdirmin acregmax acregmin actimeo context cto hard lookupcache \
     nconnect nfsvers noac nocto nordirplus noresvport rdirplus retrans ro rsize timeo vers wsize";
+
+/// The name under which the machine `host` mounts. The server tells its clients apart by it.
+pub(crate) fn machine_name(key: &str, host: &[u8]) -> String {
+    format!("{key}.{:.16}", blake3::hash(host).to_hex().as_str())
+}
+
+/// Whether a [`machine_name`] has this key. The comparison of hashes takes constant time.
+pub(crate) fn has_key(machine: &[u8], key: &str) -> bool {
+    let shown = machine.split(|byte| *byte == b'.').next().unwrap_or_default();
+    !key.is_empty() && blake3::hash(shown) == blake3::hash(key.as_bytes())
+}
 
 /// Identifies the list of clients that a server has applied.
 pub(crate) fn status_line(clients: &str) -> String {

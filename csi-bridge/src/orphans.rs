@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use kube::Api;
 use stor_api::client::Filter;
 use stor_api::kubernetes::{CLAIM, NAMESPACE, VOLUME};
-use stor_api::objects::{VolumeDetails, VolumeState};
+use stor_api::objects::{Volume, VolumeState};
 use tokio::time::{sleep, timeout};
 
 use crate::controller::ApiClient;
@@ -43,7 +43,7 @@ async fn pass(cluster: &Cluster, stor: &ApiClient) -> anyhow::Result<()> {
         tenant: Some(cluster.tenant.clone()),
         ..Filter::default()
     };
-    let volumes = stor.current().volumes_with_details(&filter).await?;
+    let volumes = stor.current().volumes(&filter).await?;
     let api = Api::<PersistentVolume>::all(cluster.client.clone());
     let handles = kubernetes::list_all(&api, |one| Some(one.spec?.csi?.volume_handle)).await?;
     let handles = handles.into_iter().collect();
@@ -60,12 +60,7 @@ async fn pass(cluster: &Cluster, stor: &ApiClient) -> anyhow::Result<()> {
 }
 
 /// Names the volumes that were made for a claim, were never attached, and are in no PersistentVolume.
-fn describe(
-    volumes: &[VolumeDetails],
-    handles: &BTreeSet<String>,
-    tenant: &str,
-    now: Timestamp,
-) -> Option<String> {
+fn describe(volumes: &[Volume], handles: &BTreeSet<String>, tenant: &str, now: Timestamp) -> Option<String> {
     let is_old = |created: &str| {
         created
             .parse()
@@ -79,7 +74,7 @@ fn describe(
             && is_old(&one.created)
             && !handles.contains(&one.name)
     });
-    let label = |one: &VolumeDetails| {
+    let label = |one: &Volume| {
         let [namespace, claim] =
             [NAMESPACE, CLAIM].map(|key| one.properties.get(key).map_or("?", String::as_str));
         format!("{} of claim {namespace}/{claim}", one.name)

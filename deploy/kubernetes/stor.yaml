@@ -18,7 +18,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 ---
 # Permissions for the Kubernetes CSI sidecars and for failover.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -28,7 +28,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -90,7 +90,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -109,7 +109,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -124,6 +124,9 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [create, patch, delete]
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get, create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -133,7 +136,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -150,7 +153,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -165,7 +168,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -181,7 +184,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -197,7 +200,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -213,7 +216,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 provisioner: csi.stor.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -228,7 +231,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 driver: csi.stor.dev
 deletionPolicy: Delete
 ---
@@ -240,7 +243,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   replicas: 2
   selector:
@@ -253,7 +256,7 @@ spec:
       labels:
         app.kubernetes.io/name: stor
         app.kubernetes.io/instance: stor
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/component: controller
     spec:
       serviceAccountName: stor-controller
@@ -289,7 +292,7 @@ spec:
                     app.kubernetes.io/component: controller
       containers:
         - name: driver
-          image: registry.example.com/stor:0.5.0
+          image: registry.example.com/stor:0.6.0
           imagePullPolicy: IfNotPresent
           command: [stor-csi, controller]
           env:
@@ -305,7 +308,7 @@ spec:
             - {name: STOR_NFS_NETWORK_POLICY, value: "true"}
             - name: STOR_NFS_POD
               value: |-
-                {"affinity":{"nodeAffinity":{"requiredDuringSchedulingIgnoredDuringExecution":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/arch","operator":"In","values":["amd64","arm64"]}]}]}},"podAntiAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"podAffinityTerm":{"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"controller","app.kubernetes.io/instance":"stor","app.kubernetes.io/name":"stor"}},"topologyKey":"kubernetes.io/hostname"},"weight":50}]}},"automountServiceAccountToken":false,"containers":[{"command":["stor-csi","nfs-server","--satellite=/var/lib/stor/satellite/local.sock","--clients-file=/etc/stor/pod/clients","--key-file=/etc/stor/secret/key"],"env":[{"name":"STOR_TRIM_INTERVAL","value":"7d"},{"name":"STOR_TRIM_RATE","value":"128Mi"}],"image":"registry.example.com/stor-nfs:0.5.0","imagePullPolicy":"IfNotPresent","name":"server","resources":{"requests":{"cpu":"20m","memory":"64Mi"}},"securityContext":{"privileged":true},"terminationMessagePath":"/run/termination-log","terminationMessagePolicy":"FallbackToLogsOnError","volumeMounts":[{"mountPath":"/var/lib/stor/satellite","mountPropagation":"HostToContainer","name":"satellite"},{"mountPath":"/dev","name":"dev"},{"mountPath":"/etc/stor/pod","name":"pod"},{"mountPath":"/etc/stor/secret","name":"secret"}]}],"enableServiceLinks":false,"imagePullSecrets":[],"nodeSelector":{"kubernetes.io/os":"linux"},"priorityClassName":"system-cluster-critical","restartPolicy":"Never","tolerations":[],"volumes":[{"hostPath":{"path":"/var/lib/kubelet/plugins/csi.stor.dev/satellite","type":"Directory"},"name":"satellite"},{"hostPath":{"path":"/dev"},"name":"dev"},{"downwardAPI":{"items":[{"fieldRef":{"fieldPath":"metadata.annotations['stor.dev/clients']"},"path":"clients"}]},"name":"pod"},{"name":"secret","secret":{"optional":true}}]}
+                {"affinity":{"nodeAffinity":{"requiredDuringSchedulingIgnoredDuringExecution":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/arch","operator":"In","values":["amd64","arm64"]}]}]}},"podAntiAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"podAffinityTerm":{"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"controller","app.kubernetes.io/instance":"stor","app.kubernetes.io/name":"stor"}},"topologyKey":"kubernetes.io/hostname"},"weight":50}]}},"automountServiceAccountToken":false,"containers":[{"command":["stor-csi","nfs-server","--satellite=/var/lib/stor/satellite/local.sock","--clients-file=/etc/stor/pod/clients","--keyless-clients-file=/etc/stor/pod/keyless-clients","--mount-key-file=/etc/stor/mount-key/key","--key-file=/etc/stor/secret/key"],"env":[{"name":"STOR_TRIM_INTERVAL","value":"7d"},{"name":"STOR_TRIM_RATE","value":"128Mi"}],"image":"registry.example.com/stor-nfs:0.6.0","imagePullPolicy":"IfNotPresent","name":"server","resources":{"requests":{"cpu":"20m","memory":"64Mi"}},"securityContext":{"privileged":true},"terminationMessagePath":"/run/termination-log","terminationMessagePolicy":"FallbackToLogsOnError","volumeMounts":[{"mountPath":"/var/lib/stor/satellite","mountPropagation":"HostToContainer","name":"satellite"},{"mountPath":"/dev","name":"dev"},{"mountPath":"/etc/stor/pod","name":"pod"},{"mountPath":"/etc/stor/secret","name":"secret"},{"mountPath":"/etc/stor/mount-key","name":"mount-key"}]}],"enableServiceLinks":false,"imagePullSecrets":[],"nodeSelector":{"kubernetes.io/os":"linux"},"priorityClassName":"system-cluster-critical","restartPolicy":"Never","tolerations":[],"volumes":[{"hostPath":{"path":"/var/lib/kubelet/plugins/csi.stor.dev/satellite","type":"Directory"},"name":"satellite"},{"hostPath":{"path":"/dev"},"name":"dev"},{"downwardAPI":{"items":[{"fieldRef":{"fieldPath":"metadata.annotations['stor.dev/clients']"},"path":"clients"},{"fieldRef":{"fieldPath":"metadata.annotations['stor.dev/keyless-clients']"},"path":"keyless-clients"}]},"name":"pod"},{"name":"mount-key","secret":{"optional":false}},{"name":"secret","secret":{"optional":true}}]}
           livenessProbe:
             exec: {command: ["stor-csi","probe"]}
             initialDelaySeconds: 20
@@ -362,7 +365,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   attachRequired: true
   podInfoOnMount: false
@@ -379,7 +382,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   selector:
     matchLabels:
@@ -393,7 +396,7 @@ spec:
       labels:
         app.kubernetes.io/name: stor
         app.kubernetes.io/instance: stor
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/component: node
     spec:
       automountServiceAccountToken: false
@@ -415,7 +418,7 @@ spec:
                   - {key: kubernetes.io/arch, operator: In, values: ["amd64","arm64"]}
       containers:
         - name: satellite
-          image: registry.example.com/stor:0.5.0
+          image: registry.example.com/stor:0.6.0
           imagePullPolicy: IfNotPresent
           command:
             - stor-satellite
@@ -427,7 +430,7 @@ spec:
             - --control-group=/sys/fs/cgroup/stor
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            # Replace state from another installation. Older images ignore the variable, but would reject the flag.
+            # Replace state from another installation.
             - {name: STOR_REJOIN, value: "true"}
             - {name: STOR_CONTROLLER, value: "https://10.0.0.11:3369,https://10.0.0.12:3369,https://10.0.0.13:3369"}
           livenessProbe:
@@ -450,7 +453,7 @@ spec:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
             - {name: secret, mountPath: /etc/stor, readOnly: true}
         - name: driver
-          image: registry.example.com/stor:0.5.0
+          image: registry.example.com/stor:0.6.0
           imagePullPolicy: IfNotPresent
           command: [stor-csi, node]
           env:
@@ -503,7 +506,7 @@ metadata:
   labels:
     app.kubernetes.io/name: stor
     app.kubernetes.io/instance: stor
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   hard: {pods: 100k}
   scopeSelector:

@@ -1,11 +1,11 @@
 //! Fuzz entry for files with an S3 access key or a passphrase, and for the settings of targets.
 
 use stor_api::objects::TargetProtocol;
-use stor_cluster::operations::target::input as target;
+use stor_cluster::target_input as target;
 use stor_input::credentials::{AccessKey, passphrase};
 
 pub(crate) fn file(input: &[u8]) {
-    let text = stor_input::text::decode(input);
+    let text = stor_input::text::decode(input).unwrap_or_else(|_| String::from_utf8_lossy(input));
     if let Ok(key) = AccessKey::parse(&text) {
         let json = serde_json::json!({
             "AccessKeyId": key.id,
@@ -28,7 +28,7 @@ pub(crate) fn file(input: &[u8]) {
     if let Ok(address) = target::address(&text) {
         assert_eq!(target::address(&address.to_string()), Ok(address));
     }
-    if let Ok(found) = passphrase(&text) {
-        assert_eq!(passphrase(&format!("\u{feff}{found}\r\n")), Ok(found));
+    if let Ok(found) = passphrase(input) {
+        assert_eq!(passphrase(format!("\u{feff}{found}\r\n").as_bytes()), Ok(found));
     }
 }

@@ -33,6 +33,7 @@ mod netlink;
 mod replica;
 #[cfg(feature = "daemons")]
 mod rest;
+mod rpc;
 #[cfg(feature = "daemons")]
 mod text;
 mod wire;
@@ -91,6 +92,7 @@ pub const ENTRIES: &[Entry] = &[
     entry("nbd-block-status", nbd::block_status, 64, 4 << 10),
     entry("nbd-requests", nbd::requests, 64, 4 << 10),
     entry("fuse", kernel::requests, 64, 64 << 10),
+    entry("rpc", rpc::head, 4, 4 << 10),
     entry("mountinfo", mountinfo::table, 16, 4 << 10),
     #[cfg(feature = "daemons")]
     entry("netlink", netlink::address, 64, 4 << 10),

@@ -16,7 +16,7 @@ pub(crate) fn bodies(input: &[u8]) {
     body::<objects::PoolChange>(input);
     body::<objects::ClassSpec>(input);
     body::<objects::VolumeSpec>(input);
-    body::<objects::SnapshotsRequest>(input);
+    body::<objects::SnapshotsSpec>(input);
     body::<objects::ScheduleSpec>(input);
     body::<objects::RestoreSpec>(input);
     body::<objects::VolumeAdoption>(input);

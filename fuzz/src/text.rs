@@ -21,7 +21,7 @@ pub(crate) fn sizes_and_names(input: &[u8]) {
         }
         Err(error) => assert_bounded(&error.to_string(), input),
     }
-    let decoded = stor_input::text::decode(input);
+    let decoded = stor_input::text::decode(input).unwrap_or_else(|_| text.clone());
     assert!(!stor_input::text::printable(&decoded).contains(char::is_control));
     let errors = [
         stor_input::duration::seconds(&decoded).err(),

@@ -10,7 +10,7 @@ use stor_replication::metadata_format::{
 };
 use stor_replication::range::ByteRange;
 use stor_replication::wire::payloads::{Info, Roster};
-use stor_replication::wire::{Features, Framed, HEADER, MAX_PAYLOAD, crc32c};
+use stor_replication::wire::{FEATURES, Framed, HEADER, MAX_PAYLOAD, crc32c};
 use uuid::Uuid;
 
 use crate::bytes::Bytes;
@@ -18,10 +18,16 @@ use crate::bytes::Bytes;
 pub(crate) const VOLUME: VolumeId = VolumeId(Uuid::from_u128(7));
 pub(crate) const REPLICA: ReplicaId = ReplicaId(1);
 
-/// Sets a valid magic, version and checksum in a header, so that the decoder examines the other fields.
+/// Sets a valid magic, version, features and checksum in a header, so that the decoder examines the other fields.
 pub(crate) fn with_valid_checksum(mut bytes: [u8; HEADER]) -> [u8; HEADER] {
     let prefix = *b"StW1\x01";
     bytes.iter_mut().zip(prefix).for_each(|(to, from)| *to = from);
+    let features = FEATURES.to_le_bytes();
+    bytes
+        .iter_mut()
+        .skip(70)
+        .zip(features)
+        .for_each(|(to, from)| *to |= from);
     let (before, _) = bytes.split_at(HEADER - 4);
     let sum = crc32c(before).to_le_bytes();
     bytes
@@ -40,14 +46,9 @@ pub(crate) fn frame(input: &[u8]) {
         };
         assert!(framed.payload <= MAX_PAYLOAD, "a payload is too long");
         let encoded = framed.header.encode(framed.payload, framed.payload_crc);
-        // A header is always encoded with the features of this version.
-        let expected = Framed {
-            features: Features::SUPPORTED,
-            ..framed
-        };
         assert_eq!(
             Framed::try_from(&encoded),
-            Ok(expected),
+            Ok(framed),
             "a frame does not round-trip"
         );
     }

@@ -14,7 +14,6 @@
 )]
 
 use std::alloc::System;
-use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -67,17 +66,9 @@ fn run(entry: &Entry, input: &[u8], watchdog: &Watchdog) -> usize {
         "{}: panicked or exceeded its memory limit (allocated {} bytes, limit {limit}) on input {}",
         entry.name,
         allocated,
-        hex(input)
+        hex::encode(input)
     );
     allocated
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for byte in bytes {
-        write!(text, "{byte:02x}").unwrap();
-    }
-    text
 }
 
 /// Returns a corpus input with some bytes changed, inserted, truncated or repeated, or with a part of another

@@ -5,6 +5,7 @@
 //! * `proposer…`: once configured, proposes to remove replica 2 on every connection until it receives the
 //!   outcome.
 //! * `grown…`: reports twice the size in the volume's row.
+//! * `ancient…`: once configured, claims to be of release 0.4.0.
 //! * any other name: serves the volume and stops cleanly.
 
 #![allow(
@@ -59,12 +60,17 @@ fn main() {
 
 impl Engine {
     fn serve(&mut self, stream: &UnixStream) -> io::Result<()> {
+        let version = if self.name().starts_with("ancient") {
+            "0.4.0"
+        } else {
+            env!("CARGO_PKG_VERSION")
+        };
         let hello = FromEngine::Hello {
             volume: self.volume,
             epoch: self.config.as_ref().map(|config| config.epoch),
             forwards: None,
-            features: Features::default(),
-            version: String::new(),
+            features: Features::SUPPORTED,
+            version: version.to_owned(),
         };
         let fds: Vec<_> = self.fuse.iter().map(|fuse| fuse.as_fd()).collect();
         stor_device::fd_passing::send_all(stream, &frame(&hello), &fds)?;
@@ -87,11 +93,9 @@ impl Engine {
                     self.report(stream)?;
                 }
                 ToEngine::Outcome { .. } => self.has_outcome = true,
-                ToEngine::HandOver | ToEngine::ResyncNow => {
-                    panic!("this engine has not announced the feature")
-                }
+                ToEngine::ResyncNow => {}
                 ToEngine::Stop if self.name().starts_with("deaf") => {}
-                ToEngine::Stop => {
+                ToEngine::Stop | ToEngine::HandOver => {
                     send(
                         stream,
                         &FromEngine::Stopped {
@@ -132,7 +136,7 @@ impl Engine {
             disconnected_secondaries: Vec::new(),
             heartbeat: 0,
             lease_expiry: None,
-            clients: None,
+            clients: Box::default(),
             replicas: Vec::new(),
         };
         send(stream, &FromEngine::Report(report))?;

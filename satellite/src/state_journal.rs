@@ -11,8 +11,7 @@
 //! Each record is flushed before the next is written, so only the last can be incomplete. It was never
 //! acknowledged and is ignored. The first write after a start or an error replaces the file.
 //!
-//! A file that may get records has format version 2. Release 0.1.0 then refuses to start, whereas it would discard
-//! a file of version 1 with records as corrupt.
+//! A file that may get records has format version 2, and any other has version 1.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -27,7 +26,7 @@ pub(crate) const PLAIN_VERSION: u32 = 1;
 /// The format version of a file that may have records.
 pub(crate) const JOURNAL_VERSION: u32 = 2;
 
-/// A smaller file is cheap to replace and never has records, so release 0.1.0 can always read it.
+/// A smaller file is cheap to replace and never has records.
 const MIN_CONTENT_BYTES: usize = 16 << 10;
 
 /// The writer of a state file.
@@ -36,16 +35,13 @@ pub(crate) struct Journal {
     path: PathBuf,
     /// The number of bytes that may still be appended.
     room: usize,
-    /// The format version of the file.
-    version: u32,
 }
 
 impl Journal {
-    pub(crate) fn new(path: &Path, version: u32) -> Self {
+    pub(crate) fn new(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
             room: 0,
-            version,
         }
     }
 
@@ -55,30 +51,13 @@ impl Journal {
         encode: impl Fn(u32) -> Result<Vec<u8>, E>,
     ) -> Result<(), E> {
         let content = encode(JOURNAL_VERSION)?;
+        // After an error, the file may have either content, so nothing may be appended.
+        self.room = 0;
         if content.len() < MIN_CONTENT_BYTES {
-            return Ok(self.write(&encode(PLAIN_VERSION)?, PLAIN_VERSION)?);
+            return Ok(state_file::replace(&self.path, &encode(PLAIN_VERSION)?)?);
         }
-        self.write(&content, JOURNAL_VERSION)?;
+        state_file::replace(&self.path, &content)?;
         self.room = content.len();
-        Ok(())
-    }
-
-    /// Like [`Journal::replace`], but leaves a file that release 0.1.0 can read. Does nothing if it already can.
-    pub(crate) fn compact<E: From<ReplaceError>>(
-        &mut self,
-        encode: impl Fn(u32) -> Result<Vec<u8>, E>,
-    ) -> Result<(), E> {
-        if self.version != PLAIN_VERSION {
-            self.write(&encode(PLAIN_VERSION)?, PLAIN_VERSION)?;
-        }
-        Ok(())
-    }
-
-    fn write(&mut self, content: &[u8], version: u32) -> Result<(), ReplaceError> {
-        // After an error, the file may have either version.
-        (self.room, self.version) = (0, JOURNAL_VERSION);
-        state_file::replace(&self.path, content)?;
-        self.version = version;
         Ok(())
     }
 
@@ -153,7 +132,7 @@ mod tests {
     fn torn_last_record_is_ignored_and_earlier_damage_is_corruption() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state");
-        let mut journal = Journal::new(&path, PLAIN_VERSION);
+        let mut journal = Journal::new(&path);
         let content =
             |length| move |version| Ok::<_, ReplaceError>(vec![u8::try_from(version).unwrap(); length]);
         journal.replace(content(5)).unwrap();
@@ -164,8 +143,6 @@ mod tests {
         assert!(!journal.append(&vec![0; MIN_CONTENT_BYTES]) && !journal.append(b"three"));
 
         let file = std::fs::read(&path).unwrap();
-        journal.compact(content(MIN_CONTENT_BYTES)).unwrap();
-        assert_eq!(std::fs::read(&path).unwrap(), [1; MIN_CONTENT_BYTES]);
         let (content, tail) = file.split_at(MIN_CONTENT_BYTES);
         assert_eq!(content, [2; MIN_CONTENT_BYTES]);
         assert_eq!(records(content, tail).unwrap(), [b"one", b"two"]);

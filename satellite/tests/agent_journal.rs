@@ -49,10 +49,6 @@ fn desired_delta_is_appended_and_survives_a_restart() {
 
     let expected = Desired::try_from(desired(2, 1..301)).unwrap();
     assert_eq!(store.desired(), Some(&expected));
-    let mut store = Store::load(&path).unwrap();
-    assert_eq!(store.desired(), Some(&expected));
-    store.compact().unwrap();
-    assert_eq!(fs::read(&path).unwrap().len(), before.len());
     assert_eq!(Store::load(&path).unwrap().desired(), Some(&expected));
 }
 
@@ -92,15 +88,11 @@ fn inventory_change_is_appended_and_survives_a_restart() {
             < 256
     );
 
-    for _ in 0..2 {
-        let mut inventory = Inventory::load(&path).unwrap();
-        assert!(
-            inventory
-                .created_replicas()
-                .map(|key| key.0)
-                .eq((1..501).map(volume))
-        );
-        inventory.compact().unwrap();
-    }
-    serde_json::from_slice::<serde_json::Value>(&fs::read(&path).unwrap()).unwrap();
+    let inventory = Inventory::load(&path).unwrap();
+    assert!(
+        inventory
+            .created_replicas()
+            .map(|key| key.0)
+            .eq((1..501).map(volume))
+    );
 }

@@ -147,6 +147,33 @@ async fn leader_is_found_through_followers() {
 }
 
 #[tokio::test]
+async fn controller_of_an_old_release_is_refused_and_dialled_again() {
+    let (address, mut incoming) = leader().await;
+    let mut satellite = Satellite::dial(&[&address]);
+    let mut old = accept_session(&mut incoming).await;
+    old.receive_hello().await;
+    let welcome = proto::Welcome {
+        controllers: vec!["https://127.0.0.1:1".to_owned()],
+        heartbeat_ms: SLOW_HEARTBEAT_MS,
+        // Release 0.4.0 lacks this bit.
+        features: stor_proto::Features::PREVIOUS_RELEASE.bits() & !(1 << 28),
+        ..Default::default()
+    };
+    old.send(FromController::Welcome(welcome)).await;
+    // The first session is still open on the controller's side, so the satellite has ended it.
+    let mut upgraded = accept_session(&mut incoming).await;
+    assert!(!satellite.directory.path().join("controllers.json").exists());
+    upgraded.welcome(&[], SLOW_HEARTBEAT_MS).await;
+    upgraded
+        .send(FromController::Desired(proto::Desired::default()))
+        .await;
+    assert_eq!(
+        satellite.desired.recv().await,
+        Some(DesiredUpdate::Whole(proto::Desired::default()))
+    );
+}
+
+#[tokio::test]
 async fn stored_controller_addresses_are_also_dialled() {
     let (leader_address, mut incoming) = leader().await;
     let directory = TempDir::new().unwrap();

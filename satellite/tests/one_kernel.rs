@@ -18,8 +18,7 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
-use stor_device::fusemount::{self, MountOptions};
-use stor_device::loopdev::{self, AttachOptions};
+use stor_device::{fusemount, loopdev};
 use stor_replication::ids::VolumeId;
 use stor_satellite::attach::device::{Devices as _, ExistingDevice, Teardown};
 use stor_satellite::attach::kernel::KernelDevices;
@@ -179,36 +178,6 @@ fn nodes_sharing_kernel_ignore_each_others_loop_devices() {
     one.call(|agent| agent.take_down(Teardown::Graceful(None)));
     assert_eq!((one.find(), two.find()), (ExistingDevice::Nothing, LOOP));
     assert_eq!(first_byte(&second), 2);
-}
-
-/// Earlier versions did not put the node name in the mount path. A device that they created keeps working and
-/// is removed normally.
-#[test]
-fn device_from_earlier_version_belongs_to_its_node() {
-    let directory = tempfile::tempdir().unwrap();
-    let Some([one, two]) = nodes(directory.path()) else {
-        return;
-    };
-    let (connection, first) = one.call(|agent| {
-        let mount_point = agent.paths.legacy_mount_point(volume());
-        fs::create_dir(&mount_point).unwrap();
-        let connection = fusemount::mount(&mount_point, MountOptions::default()).unwrap();
-        let served = connection.try_clone().unwrap();
-        std::thread::spawn(move || serve(served, 1));
-        let file = mount_point.join("volume");
-        let opened = File::options().read(true).write(true).open(&file).unwrap();
-        let device = loopdev::attach(&opened, &file, AttachOptions::default()).unwrap();
-        (connection, device.path)
-    });
-    drop(connection);
-    assert_eq!((one.find(), two.find()), (LOOP, ExistingDevice::Nothing));
-    assert_eq!(one.attach(), first, "the existing loop device must be reused");
-    two.mount(2);
-    assert_ne!(two.attach(), first);
-    one.call(|agent| agent.take_down(Teardown::Graceful(None)));
-    assert_eq!((one.find(), two.find()), (ExistingDevice::Nothing, LOOP));
-    let remaining = one.call(|agent| fs::read_dir(agent.paths.fuse()).unwrap().count());
-    assert_eq!(remaining, 0);
 }
 
 /// Containers may also see each other's processes, as those of `deploy/systemd` do.

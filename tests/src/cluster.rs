@@ -27,6 +27,7 @@ use std::{fs, thread};
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::json;
+use stor_api::calls;
 use stor_api::client::{Client, Error, LOCAL_SOCKET, Options};
 use stor_api::objects::{
     Check, ControllerRole, Health, JoinTokenSpec, MemberRole, NodeState, Severity, Status,
@@ -74,6 +75,8 @@ impl Setup {
         controllers: &CONTROLLERS,
         timeouts: None,
     };
+
+    const WITHOUT_TRASH: Self = Self::ONE_CONTROLLER.with_timeouts("default-trash=0");
 
     /// Shortens control-plane timeouts. The format is that of `STOR_TEST_TIMEOUTS`: `NAME=SECONDS,...`.
     #[must_use]
@@ -126,21 +129,27 @@ pub fn with_three_controllers(test: impl FnOnce(&mut Cluster) -> anyhow::Result<
     run_test(Cluster::start(Setup::THREE_CONTROLLERS)?, test)
 }
 
-/// Runs a test on a new cluster whose satellites have failpoints enabled.
+/// Runs a test on a cluster without the default trash, where a deletion removes the data at once.
+pub fn without_trash(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    run_test(Cluster::start(Setup::WITHOUT_TRASH)?, test)
+}
+
+/// Like [`without_trash`], with failpoints enabled in the satellites.
 pub fn with_failpoints(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     run_test(
-        Cluster::start_prepared(Setup::ONE_CONTROLLER, Cluster::enable_failpoints)?,
+        Cluster::start_prepared(Setup::WITHOUT_TRASH, Cluster::enable_failpoints)?,
         test,
     )
 }
 
-/// Runs a test on a cluster with three controllers that starts with the binaries in `programs`.
+/// Runs a test on a cluster that starts with the binaries in `programs`.
 pub fn with_programs(
+    setup: Setup,
     programs: &Path,
     test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let install = |dir: &Path| replace_binaries(&dir.with_file_name("bin"), |name| Ok(programs.join(name)));
-    run_test(Cluster::start_prepared(Setup::THREE_CONTROLLERS, install)?, test)
+    with_prepared(setup, install, test)
 }
 
 /// Runs a test on a cluster that starts after `prepare` has set up its directory.
@@ -430,7 +439,7 @@ impl Cluster {
             role,
             name: name.to_owned(),
         };
-        let token = self.run(self.client.create_join_token(&spec))?;
+        let token = self.run(self.client.send(calls::create_join_token(&spec)))?;
         let path = self.token_file(name);
         fs::write(&path, token.token).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)

@@ -13,7 +13,8 @@ use crc_fast::{CrcAlgorithm, checksum};
 /// Page size in bytes.
 pub const PAGE: usize = 4096;
 const HEADER_SIZE: usize = 64;
-const VERSION_OFFSET: usize = 4;
+/// Offset of the format version in a page.
+pub const VERSION_OFFSET: usize = 4;
 const CHECKSUM_OFFSET: usize = 60;
 /// The position of the log's bounds in the superblock, and the offset of its ring.
 const LOG_BOUNDS: usize = HEADER_SIZE + 4000;

@@ -37,6 +37,14 @@ impl RawDataClient {
         self.0.is_encrypted()
     }
 
+    /// Waits until the server closes the connection.
+    pub fn wait_closed(mut self) -> anyhow::Result<()> {
+        match self.0.read_exact(&mut [0]) {
+            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(()),
+            other => anyhow::bail!("the connection was not closed: {other:?}"),
+        }
+    }
+
     /// Sends a request and returns the response header; `None` if the server closes the connection instead.
     pub fn request(&mut self, header: &Header, payload: &[u8]) -> anyhow::Result<Option<Header>> {
         let encoded = header.encode(u32::try_from(payload.len())?, crc32c(payload));

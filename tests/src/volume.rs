@@ -1,16 +1,16 @@
 //! Test helpers for a volume: creation, attachment, and verification of the data in the volume and its
 //! replicas.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use stor_api::calls;
 use stor_api::objects::{
     Attachment, AttachmentSpec, AttachmentState, ChecksumStatus, Checksums, PoolChange, ReplicaState,
-    Volume as ApiVolume, VolumeRequest, VolumeSpec, VolumeState,
+    Volume as ApiVolume, VolumeSpec, VolumeState,
 };
 
 use crate::block::{self, BLOCK};
@@ -62,7 +62,7 @@ impl<'a> Volume<'a> {
         name: &'a str,
         size: u64,
         nodes: &[&str],
-        adjust: impl FnOnce(&mut VolumeRequest),
+        adjust: impl FnOnce(&mut VolumeSpec),
     ) -> anyhow::Result<Self> {
         let tag = format!("for-{name}");
         for node in nodes {
@@ -76,17 +76,16 @@ impl<'a> Volume<'a> {
                 tags: Some(tags),
                 overprovision: None,
             };
-            cluster.run(cluster.client().change_pool(POOL, node, &change))?;
+            cluster.run(cluster.client().send(calls::change_pool(POOL, node, &change)))?;
         }
-        let spec = VolumeSpec {
+        let mut request = VolumeSpec {
             replicas: Some(u8::try_from(nodes.len())?),
             pool: Some(POOL.to_owned()),
             tags: vec![tag],
             ..spec(name, size)
         };
-        let mut request = VolumeRequest::from(spec);
         adjust(&mut request);
-        cluster.run(cluster.client().create_volume_with(&request))?;
+        cluster.run(cluster.client().send(calls::create_volume(&request)))?;
         let volume = Self { cluster, name };
         volume.wait_in_sync()?;
         let mut actual: Vec<String> = volume.get()?.replicas.into_iter().map(|r| r.node).collect();
@@ -119,7 +118,7 @@ impl<'a> Volume<'a> {
             Ok(
                 match self
                     .cluster
-                    .run(self.cluster.client().volume_details(self.name))
+                    .run(self.cluster.client().volume(self.name))
                     .map(|volume| volume.checksums)
                 {
                     Ok(status) if holds(&status) => Ok(()),
@@ -184,7 +183,7 @@ impl<'a> Volume<'a> {
             .run(
                 self.cluster
                     .client()
-                    .attach(self.name, &attachment_spec(node, transport, force)),
+                    .send(calls::attach(self.name, &attachment_spec(node, transport, force))),
             )
             .with_context(|| format!("attaching {} on {node}", self.name))?;
         self.wait_attached(node)
@@ -213,7 +212,10 @@ impl<'a> Volume<'a> {
     /// reported reason.
     pub fn check_not_served(&self, node: &str, duration: Duration) -> anyhow::Result<String> {
         let spec = attachment_spec(node, "socket", false);
-        if let Err(error) = self.cluster.run(self.cluster.client().attach(self.name, &spec)) {
+        if let Err(error) = self
+            .cluster
+            .run(self.cluster.client().send(calls::attach(self.name, &spec)))
+        {
             return Ok(error.to_string());
         }
         let start = Instant::now();
@@ -251,7 +253,7 @@ impl<'a> Volume<'a> {
     /// Detaches the volume from `node` and waits until it has no attachments.
     pub fn detach(&self, node: &str) -> anyhow::Result<()> {
         self.cluster
-            .run(self.cluster.client().detach(self.name, node, false))?;
+            .run(self.cluster.client().send(calls::detach(self.name, node, false)))?;
         wait::that(wait::LONG, &format!("{} is detached", self.name), || {
             Ok(self.try_get().and_then(|info| match info.attachments.as_slice() {
                 [] => Ok(()),
@@ -411,20 +413,13 @@ fn read_chunk(file: &File, offset: u64) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A volume spec with default settings.
+/// A volume with two replicas, which leaves a test cluster one spare node.
 pub fn spec(name: &str, size: u64) -> VolumeSpec {
     VolumeSpec {
         name: name.to_owned(),
         size_bytes: size,
-        class: None,
-        replicas: None,
-        pool: None,
-        tags: Vec::new(),
-        spread: None,
-        together: None,
-        near: BTreeMap::new(),
-        min_in_sync: None,
-        tenant: None,
+        replicas: Some(2),
+        ..VolumeSpec::default()
     }
 }
 

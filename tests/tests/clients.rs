@@ -17,6 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use stor_api::calls;
 use stor_api::objects::AttachmentSpec;
 use stor_tests::clients::{self, Export};
 use stor_tests::cluster::{self, CLIENT, Cluster};
@@ -132,7 +133,7 @@ fn read_only_attachment_reads_earlier_data_and_rejects_writes() -> anyhow::Resul
             read_only: true,
             ..volume::attachment_spec("s3", "socket", false)
         };
-        cluster.run(cluster.client().attach("image", &spec))?;
+        cluster.run(cluster.client().send(calls::attach("image", &spec)))?;
         let export = export_of("image", volume.medium(&volume.wait_attached("s3")?)?)?;
         let pattern = ["-r", "-f", "raw", "-c", "read -P 0x42 1M 64k"];
         clients::run_ok("qemu-io", &[&pattern[..], &[&export.uri()]].concat())?;

@@ -66,6 +66,11 @@ fn forms_change_only_what_was_edited() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_stale_form_changes_nothing() -> anyhow::Result<()> {
+    run_script("stale.mjs")
+}
+
+#[test]
 fn actions_on_several_volumes() -> anyhow::Result<()> {
     run_script("bulk.mjs")
 }

@@ -12,8 +12,8 @@ use stor_proto::satellite::from_controller::Kind as Received;
 use stor_proto::satellite::from_satellite::Kind as Sent;
 use stor_proto::satellite::{
     ChecksumMode, Desired, Engine, EngineCounters, EngineState, EngineStatus, FromController, Hello,
-    LatencyHistogram, PoolStatus, Replica, ReplicaChecksums, ReplicaCounters, ReplicaState, ReplicaStatus,
-    Status, StatusDelta, TransportProbe,
+    LatencyHistogram, PoolStatus, ProbeRequest, ProbeResponse, Replica, ReplicaChecksums, ReplicaCounters,
+    ReplicaState, ReplicaStatus, Status, StatusDelta, TransportProbe,
 };
 use stor_proto::{Features, LATENCY_BOUNDS_US};
 
@@ -55,7 +55,7 @@ impl Node {
                 available: true,
                 remedy: String::new(),
             }],
-            features: Features::SUPPORTED.without(Features::REPLICA_PROBE).bits(),
+            features: Features::SUPPORTED.bits(),
             ..Hello::default()
         }
     }
@@ -76,6 +76,17 @@ impl Node {
         }
         let unsent = &self.unsent;
         Ok(unsent.node.is_some() || !unsent.replicas.is_empty() || !unsent.engines.is_empty())
+    }
+
+    /// Confirms every replica of the volume.
+    pub(crate) fn probe(&self, request: &ProbeRequest) -> Sent {
+        let key = |replica| (request.volume_id.clone(), replica);
+        let replicas = self.replicas.range(key(0)..=key(u32::MAX));
+        Sent::ProbeResponse(ProbeResponse {
+            id: request.id,
+            replicas: replicas.map(|(key, _)| key.1).collect(),
+            snapshots: Vec::new(),
+        })
     }
 
     pub(crate) fn whole_status(&mut self) -> Sent {

@@ -114,6 +114,12 @@ async fn serve(node: &mut Node, mut session: Session) -> Result<()> {
             _ = heartbeat.tick() => None,
         };
         let must_report = match received {
+            Some(FromController {
+                kind: Some(Received::ProbeRequest(request)),
+            }) => {
+                send(&session.outgoing, node.probe(&request)).await?;
+                false
+            }
             Some(message) => node.receive(message)?,
             None => true,
         };

@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
 use stor_api::calls::Call;
-use stor_api::objects::{Plan, PlanDetails};
+use stor_api::objects::Plan;
 use stor_input::text::printable;
 
 use crate::context::Context;
@@ -75,21 +75,21 @@ impl Context {
 
     /// Ends a dry run with steps that the controller does not plan.
     pub fn preview_steps(&self, steps: Vec<String>) -> Result<(), Failure> {
-        self.accept(&PlanDetails::new(steps, Vec::new()))
+        self.accept(&Plan::new(steps, Vec::new()))
     }
 
     /// The plan of several changes together.
-    pub async fn plan_of(&self, dry_runs: Vec<Call<Plan>>) -> Result<PlanDetails, Failure> {
-        let mut plan = PlanDetails::default();
+    pub async fn plan_of(&self, dry_runs: Vec<Call<Plan>>) -> Result<Plan, Failure> {
+        let mut plan = Plan::default();
         for dry_run in dry_runs {
-            plan.append(self.client.send(dry_run.returning()).await?);
+            plan.append(self.client.send(dry_run).await?);
         }
         Ok(plan)
     }
 
     /// Ends a dry run with `plan`. Otherwise shows its consequences, unless the user has confirmed the command, and
     /// asks at a terminal. The changes of the plan may be sent afterwards.
-    pub fn accept(&self, plan: &PlanDetails) -> Result<(), Failure> {
+    pub fn accept(&self, plan: &Plan) -> Result<(), Failure> {
         if self.dry_run {
             self.out.plan(plan)?;
             return Err(Failure::new(Exit::Planned, "the dry run has ended"));
@@ -116,13 +116,13 @@ impl Context {
     }
 
     /// Like [`Self::confirm`], with the consequences of a plan as the question, or else its steps.
-    pub fn confirm_risks(&self, plan: &PlanDetails, command: &str) -> Result<(), Failure> {
+    pub fn confirm_risks(&self, plan: &Plan, command: &str) -> Result<(), Failure> {
         let question = risks(plan).map_or_else(|| steps(plan), |risks| risks.join("\n"));
         self.confirm(question.trim_end(), command)
     }
 
     /// What binds a request to `plan`, if a user at a terminal has seen it. A script is not bound.
-    pub fn confirmation(&self, plan: &PlanDetails) -> Option<String> {
+    pub fn confirmation(&self, plan: &Plan) -> Option<String> {
         (self.asks() && is_interactive()).then(|| plan.confirmation())
     }
 
@@ -133,7 +133,7 @@ impl Context {
 }
 
 /// The messages of the consequences that need a confirmation, if there are any.
-fn risks(plan: &PlanDetails) -> Option<Vec<String>> {
+fn risks(plan: &Plan) -> Option<Vec<String>> {
     let messages: Vec<String> = plan
         .risks()
         .map(|risk| printable(&risk.message).into_owned())
@@ -152,18 +152,18 @@ fn steps(plan: &Plan) -> String {
 
 impl<R: Clone> Change<'_, R> {
     /// What the change would do now. The request is bound to the first plan, from which any question is made.
-    pub async fn plan(&self) -> Result<PlanDetails, Failure> {
-        let plan = self.context.client.send(self.call.clone().plan()).await?;
+    pub async fn plan(&self) -> Result<Plan, Failure> {
+        let plan = self.context.client.send(self.call.clone().dry_run()).await?;
         self.shown.get_or_init(|| self.context.confirmation(&plan));
         Ok(plan)
     }
 
     /// The plan for a question. It is empty if the user is not asked.
-    async fn plan_to_ask(&self) -> Result<PlanDetails, Failure> {
+    async fn plan_to_ask(&self) -> Result<Plan, Failure> {
         if self.context.asks() {
             self.plan().await
         } else {
-            Ok(PlanDetails::default())
+            Ok(Plan::default())
         }
     }
 
@@ -181,7 +181,7 @@ impl<R: Clone> Change<'_, R> {
             .map(|text| format!("note: {}\n", printable(text)))
             .collect();
         self.context
-            .confirm(&(steps(&plan.plan) + &notes.concat() + warning), command)
+            .confirm(&(steps(&plan) + &notes.concat() + warning), command)
     }
 
     /// Sends a change whose response has the notes of its plan, and whose consequences, if any, were confirmed.

@@ -15,14 +15,14 @@ use crate::output::{Format, Output, note};
 /// The `--if-exists` option.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct IfExists {
-    /// If the name is taken by an object with these settings: keep it unchanged, or fail with status 4
-    #[arg(long, value_enum, value_name = "ACTION", default_value = "keep")]
-    if_exists: Action,
+    /// If the name is taken by an object with these settings: keep it unchanged, or fail with status 4 [default: fail
+    /// for a snapshot, a backup or a volume with data from elsewhere, and otherwise keep]
+    #[arg(long, value_enum, value_name = "ACTION")]
+    if_exists: Option<Action>,
 }
 
-#[derive(Clone, Copy, Debug, Default, ValueEnum)]
+#[derive(Clone, Copy, Debug, ValueEnum)]
 enum Action {
-    #[default]
     Keep,
     Fail,
 }
@@ -32,15 +32,23 @@ enum Action {
 pub struct Existing(String);
 
 impl IfExists {
+    /// The option of a command that copies data. An existing copy may hold older data, so it fails by default.
+    #[must_use]
+    pub fn of_copy(self) -> Self {
+        Self {
+            if_exists: self.if_exists.or(Some(Action::Fail)),
+        }
+    }
+
     /// Applies the option to an `object` that exists, such as "volume db1".
     pub fn check(self, object: &str, created: Option<&str>) -> Result<Existing, Failure> {
         let since = created.map_or_else(String::new, |time| format!(" (since {})", short_time(time)));
         let statement = format!("{object} already exists{since}");
         match self.if_exists {
-            Action::Keep => Ok(Existing(statement)),
-            Action::Fail => Err(Failure::new(Exit::Conflict, statement)
+            None | Some(Action::Keep) => Ok(Existing(statement)),
+            Some(Action::Fail) => Err(Failure::new(Exit::Conflict, statement)
                 .detail("Nothing was copied or changed.")
-                .help("choose another name")),
+                .help("choose another name, or accept what exists with --if-exists keep")),
         }
     }
 

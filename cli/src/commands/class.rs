@@ -6,8 +6,8 @@ use clap::Subcommand;
 use stor_api::calls;
 use stor_api::name::TransportKind;
 use stor_api::objects::{
-    Checksums, ClassDetails as Class, ClassRequest, ClassSpec, DEFAULT_REQUEST_TIMEOUT_MS,
-    DEFAULT_SECTOR_SIZE, DEFAULT_SILENCE_TIMEOUT_MS, Locality,
+    Checksums, Class, ClassSpec, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SECTOR_SIZE, DEFAULT_SILENCE_TIMEOUT_MS,
+    Locality,
 };
 
 use crate::ceiling::limits;
@@ -27,7 +27,7 @@ pub(crate) enum ClassVerb {
         /// Class name
         #[arg(value_parser = parse::class_name)]
         name: String,
-        /// Number of replicas for each volume [default: 2]
+        /// Number of replicas for each volume [default: 3, or 2 unless three storage nodes can hold them]
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
         replicas: Option<u8>,
         /// Pool to allocate replicas from [default: any]
@@ -65,7 +65,8 @@ pub(crate) enum ClassVerb {
         /// [default: 10s]
         #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
         request_timeout: Option<u32>,
-        /// Keep deleted volumes and their snapshots in the trash for this time, such as 7d [default: 0]
+        /// Keep deleted volumes and their snapshots in the trash for this time, such as 7d; 0 deletes them at
+        /// once [default: 7d, while their pools have room]
         #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::keep_deleted)]
         keep_deleted: Option<u64>,
         #[command(flatten)]
@@ -112,7 +113,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             let lookup = context.client.class(&name).await;
             let existing = if_exists.check_lookup(&format!("class {name}"), lookup, |_| None)?;
             let replicas = replicas.unwrap_or(0);
-            let mut spec = ClassRequest::from(ClassSpec {
+            let spec = ClassSpec {
                 name,
                 replicas,
                 pool,
@@ -121,26 +122,25 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
                 spread,
                 together,
                 scrub_days,
-            });
-            spec.sector_size = sector_size;
-            spec.checksums = checksums;
-            spec.locality = locality;
-            spec.keep_deleted_seconds = keep_deleted;
-            (spec.silence_timeout_ms, spec.request_timeout_ms) = (silence_timeout, request_timeout);
+                sector_size,
+                silence_timeout_ms: silence_timeout,
+                request_timeout_ms: request_timeout,
+                locality,
+                checksums,
+                keep_deleted_seconds: keep_deleted,
+            };
             let class = context.send(calls::create_class(&spec)).await?;
             context.out.created(existing, &class, |class| {
                 format!("class {} created\n", class.spec.name)
             })
         }
         ClassVerb::List => context.out.list(
-            context.client.classes_with_details().await?,
+            context.client.classes().await?,
             "no classes found; create one with `storctl class create NAME`",
             table,
         ),
         ClassVerb::Set(args) => set::set(context, args).await,
-        ClassVerb::Describe { name } => context
-            .out
-            .object(&context.client.class_details(&name).await?, describe),
+        ClassVerb::Describe { name } => context.out.object(&context.client.class(&name).await?, describe),
         ClassVerb::Delete { names } => {
             context
                 .for_each(&names, async |context, name| delete(context, name).await)

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use stor_api::client::Filter;
-use stor_api::objects::DiskDetails;
+use stor_api::objects::Disk;
 use stor_api::size;
 
 use crate::commands::completion;
@@ -27,7 +27,7 @@ pub(crate) async fn run(context: &Context, verb: DiskVerb) -> Result<(), Failure
     let DiskVerb::List { node } = verb;
     let disks = context
         .client
-        .disks_with_details(&Filter {
+        .disks(&Filter {
             node,
             volume: None,
             tenant: None,
@@ -40,7 +40,7 @@ pub(crate) async fn run(context: &Context, verb: DiskVerb) -> Result<(), Failure
     )
 }
 
-fn table(disks: &[DiskDetails]) -> Table {
+fn table(disks: &[Disk]) -> Table {
     let mut table = Table::new(&[
         Column::left("NODE"),
         Column::left("PATH"),
@@ -76,8 +76,6 @@ fn table(disks: &[DiskDetails]) -> Table {
 
 #[cfg(test)]
 mod tests {
-    use stor_api::objects::Disk;
-
     use super::*;
 
     #[test]
@@ -92,10 +90,13 @@ mod tests {
             in_use: in_use.into(),
             wipeable: false,
             version: String::new(),
+            kind: String::new(),
+            links: Vec::new(),
+            pool: None,
         };
         let text = table(&[
-            disk("/dev/sda", false, "has partitions").into(),
-            disk("/dev/sdb", true, "").into(),
+            disk("/dev/sda", false, "has partitions"),
+            disk("/dev/sdb", true, ""),
         ])
         .render(None);
         insta::assert_snapshot!(anstream::adapter::strip_str(&text).to_string());

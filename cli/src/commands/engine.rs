@@ -95,9 +95,13 @@ pub(crate) async fn run(context: &Context, verb: EngineVerb) -> Result<(), Failu
 }
 
 async fn upgrade(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
-    let mut spec = EngineUpgradeSpec::default();
-    (spec.volumes, spec.node) = (args.scope.volumes, args.scope.node);
-    (spec.canaries, spec.soak_seconds, spec.batch) = (args.canary, args.soak, args.batch);
+    let spec = EngineUpgradeSpec {
+        volumes: args.scope.volumes,
+        node: args.scope.node,
+        canaries: args.canary,
+        soak_seconds: args.soak,
+        batch: args.batch,
+    };
     let rollout = follow(
         context,
         "engine upgrade",
@@ -116,8 +120,10 @@ async fn upgrade(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
 }
 
 async fn roll_back(context: &Context, scope: Scope) -> Result<(), Failure> {
-    let mut spec = EngineRollbackSpec::default();
-    (spec.volumes, spec.node) = (scope.volumes, scope.node);
+    let spec = EngineRollbackSpec {
+        volumes: scope.volumes,
+        node: scope.node,
+    };
     let rollout = follow(
         context,
         "engine rollback",

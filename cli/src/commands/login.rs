@@ -4,21 +4,17 @@ mod browser;
 pub(crate) mod oidc;
 pub(crate) mod session;
 
-use std::io::IsTerminal as _;
-
 use clap::{Args, Subcommand};
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde::Serialize;
 use stor_api::name::{self, Kind};
-use stor_pki::AccessToken;
 
 use crate::connection::saved::Contexts;
-use crate::connection::{Connection, parse_token};
+use crate::connection::{Connection, read_token};
 use crate::context::{CALL_TIMEOUT, Context};
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
 use crate::output::table::{Column, Table};
-use crate::output::{Done, Output, stderr};
+use crate::output::{Done, Output};
 use crate::parse;
 
 /// Arguments of `storctl login`.
@@ -104,7 +100,10 @@ pub(crate) async fn login(global: &Global, out: &Output, args: LoginArgs) -> Res
     }
     connection.load_token_file()?;
     if connection.token.is_none() && needs_token {
-        connection.token = Some(prompt_for_token()?);
+        connection.token = Some(read_token().map_err(|failure| {
+            failure
+                .help("pass --token-file FILE; an administrator creates a token with `storctl token create`")
+        })?);
     }
     // Every role may list classes.
     connection
@@ -131,28 +130,6 @@ fn warn_if_overridden(out: &Output) {
     if std::env::var("STOR_URL").is_ok_and(|url| !url.trim().is_empty()) {
         out.remark("STOR_URL is set and overrides the current context; unset it, or use --context");
     }
-}
-
-/// Reads one line from standard input, without echo on a terminal.
-fn prompt_for_token() -> Result<AccessToken, Failure> {
-    let stdin = std::io::stdin();
-    let terminal = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
-    if let Some(settings) = &terminal {
-        let mut silent = settings.clone();
-        silent.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&stdin, OptionalActions::Now, &silent).map_err(std::io::Error::from)?;
-        stderr::prompt("API token: ");
-    }
-    let mut line = String::new();
-    let read = stdin.read_line(&mut line);
-    if let Some(settings) = &terminal {
-        tcsetattr(&stdin, OptionalActions::Now, settings).map_err(std::io::Error::from)?;
-        stderr::prompt("\n");
-    }
-    read?;
-    parse_token(&line, "standard input").map_err(|failure| {
-        failure.help("pass --token-file FILE; an administrator creates a token with `storctl token create`")
-    })
 }
 
 /// Deletes the context that `--context` names, or the current one, and ends its session.

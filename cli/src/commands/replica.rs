@@ -222,9 +222,9 @@ async fn add_once(
 ) -> Result<Volume, Failure> {
     let (client, as_asked) = (&context.client, calls::create_replica(volume, spec));
     let verdicts = client
-        .send(as_asked.clone().plan())
+        .send(as_asked.clone().dry_run())
         .await
-        .map(|plan| plan.plan.placement);
+        .map(|plan| plan.placement);
     let chosen = verdicts.into_iter().flatten().find(|verdict| verdict.chosen);
     let node = chosen.map(|verdict| verdict.node).or(spec.node.clone());
     let pinned = ReplicaSpec { node, ..spec.clone() };

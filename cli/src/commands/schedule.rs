@@ -87,7 +87,7 @@ pub(crate) struct CreateArgs {
     /// Take the snapshots of all volumes at one instant
     #[arg(long, conflicts_with = "catalogue")]
     group: bool,
-    /// Verify the backups of every Nth run
+    /// Verify the backups of every Nth run; 0 for never [default: about once a month]
     #[arg(long, value_name = "N", requires = "remote", conflicts_with = "catalogue")]
     verify_every: Option<u16>,
     /// Read and upload all data in every Nth run
@@ -146,7 +146,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     spec.freeze = args.freeze;
     spec.time_zone = args.time_zone;
     spec.group = args.group;
-    spec.verify_every = args.verify_every.unwrap_or(0);
+    spec.verify_every = args.verify_every;
     spec.full_every = args.full_every.unwrap_or(0);
     spec.keep = args.keep.unwrap_or(0);
     spec.keep_daily = args.keep_daily.unwrap_or(0);
@@ -209,13 +209,12 @@ fn every(runs: u16) -> String {
 }
 
 fn state(schedule: &Schedule) -> Cell {
-    let state = schedule.effective_state();
-    let tone = match state {
+    let tone = match schedule.state {
         ScheduleState::Ready | ScheduleState::Running => Tone::Good,
         ScheduleState::Failed => Tone::Bad,
         _ => Tone::Warn,
     };
-    Cell::new(state.word(), tone)
+    Cell::new(schedule.state.word(), tone)
 }
 
 fn table(schedules: &[Schedule]) -> Table {

@@ -3,8 +3,8 @@
 use clap::Subcommand;
 use stor_api::client::Filter;
 use stor_api::objects::{
-    Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotDetails, SnapshotFreeze, SnapshotSpec, SnapshotState,
-    SnapshotsRequest, Volume,
+    Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotFreeze, SnapshotSpec, SnapshotState, SnapshotsSpec,
+    Volume, VolumeState,
 };
 use stor_api::{calls, size};
 
@@ -53,6 +53,9 @@ pub(crate) enum SnapshotVerb {
         /// Name of the new volume
         #[arg(value_parser = parse::volume_name)]
         name: String,
+        /// Class of the new volume [default: that of the source, without its schedules]
+        #[arg(long, add = completion::classes(), value_parser = parse::existing)]
+        class: Option<String>,
         #[command(flatten)]
         if_exists: IfExists,
     },
@@ -68,9 +71,9 @@ pub(crate) enum SnapshotVerb {
         #[arg(required = true, value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot_name::existing)]
         snapshots: Vec<Name>,
     },
-    /// Roll a detached volume back to a snapshot; its current data is lost
+    /// Roll a detached volume back to a snapshot; the trash keeps its current data
     Rollback {
-        /// Snapshot to roll back to
+        /// Snapshot to roll back to, or content that `volume describe` lists as overwritten
         #[arg(value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot_name::existing)]
         snapshot: Name,
         /// Cancel an unfinished rollback and return the volume to its previous state
@@ -87,12 +90,13 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
             snapshots,
             freeze,
             if_exists,
-        } => create(context, &snapshots, freeze, if_exists).await,
+        } => create(context, &snapshots, freeze, if_exists.of_copy()).await,
         SnapshotVerb::Restore {
             snapshot,
             name,
+            class,
             if_exists,
-        } => volume::restore_snapshot(context, snapshot, name, if_exists).await,
+        } => volume::restore_snapshot(context, snapshot, name, class, if_exists).await,
         SnapshotVerb::List { volume, of } => {
             let volume = volume.or(of);
             let empty_message = match &volume {
@@ -100,7 +104,7 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
                 None => "no snapshots found; create one with `storctl snapshot create VOLUME`".to_owned(),
             };
             let snapshots = client
-                .snapshots_with_details(&Filter {
+                .snapshots(&Filter {
                     node: None,
                     volume,
                     tenant: None,
@@ -109,7 +113,7 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
             context.out.list(snapshots, &empty_message, table)
         }
         SnapshotVerb::Describe { snapshot } => {
-            let found = client.snapshot_details(&snapshot.volume, &snapshot.name).await?;
+            let found = client.snapshot(&snapshot.volume, &snapshot.name).await?;
             context.out.object(&found, describe)
         }
         SnapshotVerb::Delete { snapshots } => context.for_each(&snapshots, delete).await,
@@ -136,10 +140,10 @@ async fn create(context: &Context, names: &[Name], freeze: bool, if_exists: IfEx
         name: name.name.clone(),
     });
     let request = context
-        .prepare(calls::request_snapshots(&SnapshotsRequest::new(
-            specs.collect(),
+        .prepare(calls::create_snapshots(&SnapshotsSpec {
+            snapshots: specs.collect(),
             freeze,
-        )))
+        }))
         .await?;
     let volumes: Vec<&str> = names.iter().map(|name| name.volume.as_str()).collect();
     if existing.is_empty() {
@@ -148,7 +152,7 @@ async fn create(context: &Context, names: &[Name], freeze: bool, if_exists: IfEx
     let page = request.send().await?;
     if context.no_wait {
         return context.out.created(existing, &page, |page| {
-            let line = |snapshot: &SnapshotDetails| {
+            let line = |snapshot: &Snapshot| {
                 format!(
                     "snapshot {}@{} is being created\n",
                     snapshot.volume, snapshot.name
@@ -166,7 +170,7 @@ async fn create(context: &Context, names: &[Name], freeze: bool, if_exists: IfEx
         next: None,
     };
     context.out.created(existing, &page, |page| {
-        let line = |snapshot: &SnapshotDetails| {
+        let line = |snapshot: &Snapshot| {
             let present = snapshot
                 .copies
                 .iter()
@@ -232,6 +236,22 @@ async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
             }
         })?
     };
+    // An overwritten content has the size of its time at first.
+    let volume = match volume.growing_to_bytes.filter(|_| !context.no_wait) {
+        Some(bytes) => volume::resize::wait_for_size(context, &volume.name, bytes).await?,
+        None => volume,
+    };
+    if let Some(content) = volume
+        .overwritten
+        .last()
+        .filter(|_| volume.state != VolumeState::Creating)
+    {
+        let (name, end) = (&content.name, short_time(&content.expires));
+        context.out.remark(&format!(
+            "to undo it, until {end}: storctl snapshot rollback {}@{name}",
+            volume.name
+        ));
+    }
     context.out.object(&volume, |volume: &Volume| {
         let outcome = if context.no_wait {
             "is being rolled back"
@@ -288,7 +308,7 @@ fn sum(snapshot: &Snapshot, size_of_copy: impl Fn(&SnapshotCopy) -> Option<u64>)
     size::format(reported.iter().sum())
 }
 
-fn table(snapshots: &[SnapshotDetails]) -> Table {
+fn table(snapshots: &[Snapshot]) -> Table {
     let mut table = Table::new(&[
         Column::left("VOLUME"),
         Column::left("NAME"),
@@ -320,7 +340,7 @@ fn table(snapshots: &[SnapshotDetails]) -> Table {
     table
 }
 
-fn describe(snapshot: &SnapshotDetails) -> String {
+fn describe(snapshot: &Snapshot) -> String {
     let mut fields = Fields::default();
     fields
         .field("Snapshot", format!("{}@{}", snapshot.volume, snapshot.name))
@@ -395,6 +415,7 @@ mod tests {
             ],
             wanted_copies: 2,
             revision: 1,
+            freeze: None,
         }
     }
 
@@ -415,7 +436,6 @@ mod tests {
             creation_progress(&copied),
             ("being copied; writes continue", Some(40.0))
         );
-        let [ready, failed, copied] = [ready, failed, copied].map(|one| SnapshotDetails::new(one, None));
         let text = format!(
             "{}\n{}\n{}",
             table(&[ready.clone(), failed, copied.clone()]).render(None),

@@ -14,16 +14,14 @@ use crate::output::table::Tone;
 
 /// Runs `storctl status`.
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
-    let details = context.client.status_details().await?;
-    context
-        .out
-        .object(&details, |one| render(&one.status, one.cluster_name.as_deref()))
+    context.out.object(&context.client.status().await?, render)
 }
 
 /// Width of the label column.
 const LABEL_WIDTH: usize = 13;
 
-fn render(status: &Status, name: Option<&str>) -> String {
+fn render(status: &Status) -> String {
+    let name = status.cluster_name.as_deref();
     let mut text = String::new();
     section(&mut text, "cluster");
     match name {
@@ -217,6 +215,7 @@ mod tests {
             lag: None,
         };
         Status {
+            cluster_name: Some("berlin".into()),
             cluster_id: "0191d5b4-0000-7000-8000-00000000abcd".into(),
             version: "0.1.0".into(),
             health: Health::Ok,
@@ -245,7 +244,7 @@ mod tests {
     }
 
     fn plain(status: &Status) -> String {
-        anstream::adapter::strip_str(&render(status, Some("berlin"))).to_string()
+        anstream::adapter::strip_str(&render(status)).to_string()
     }
 
     #[test]

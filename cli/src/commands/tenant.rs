@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use stor_api::client::Filter;
-use stor_api::objects::{Tenant, TenantChange, TenantDetails, TenantSpec, TokenRole, TokenSpec};
+use stor_api::objects::{Tenant, TenantChange, TenantSpec, TokenRole, TokenSpec};
 use stor_api::{calls, size};
 
 use crate::ceiling::{CeilingArgs, limits};
@@ -165,7 +165,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
         }
         TenantVerb::List => context
             .out
-            .list(client.tenants_details().await?, "no tenants found", table),
+            .list(client.tenants().await?, "no tenants found", table),
         TenantVerb::Describe { name } => describe(context, &name).await,
         TenantVerb::Set {
             name,
@@ -202,8 +202,9 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 days,
                 tenant: Some(name),
                 nonce: None,
+                networks: network,
             };
-            token::create_and_output(context, spec, network, file.as_deref()).await
+            token::create_and_output(context, spec, file.as_deref()).await
         }
         TenantVerb::JoinToken { name } => join_token(context, &name).await,
     }
@@ -226,11 +227,11 @@ async fn set(
     change: &TenantChange,
     ceiling: CeilingArgs,
 ) -> Result<(), Failure> {
-    let ceiling = ceiling.applied_to(context.client.tenant_details(name).await?.ceiling);
+    let ceiling = ceiling.applied_to(context.client.tenant(name).await?.ceiling);
     note_missing_pools(context, change.pools.as_deref().unwrap_or_default()).await;
     let mut requests = Vec::new();
     if *change != TenantChange::default() {
-        requests.push(calls::change_tenant(name, change).returning::<TenantDetails>());
+        requests.push(calls::change_tenant(name, change));
     }
     requests.extend(ceiling.map(|ceiling| calls::set_tenant_ceiling(name, &ceiling)));
     let Some(tenant) = context.send_all(requests).await? else {
@@ -281,7 +282,7 @@ async fn join_token(context: &Context, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn table(tenants: &[TenantDetails]) -> Table {
+fn table(tenants: &[Tenant]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::right("VOLUMES"),
@@ -330,7 +331,7 @@ fn pools(tenant: &Tenant) -> String {
 }
 
 async fn describe(context: &Context, name: &str) -> Result<(), Failure> {
-    let tenant = context.client.tenant_details(name).await?;
+    let tenant = context.client.tenant(name).await?;
     let (mut nodes, mut volumes) = (Vec::new(), Vec::new());
     // JSON and YAML contain only the tenant.
     if !matches!(context.out.format, Format::Json | Format::Yaml) {
@@ -352,7 +353,7 @@ async fn describe(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 /// Renders a tenant with the names of its nodes, and the names and sizes of its volumes.
-fn details(tenant: &TenantDetails, nodes: &[String], volumes: &[(String, u64)]) -> String {
+fn details(tenant: &Tenant, nodes: &[String], volumes: &[(String, u64)]) -> String {
     let [volume_count, size, snapshots] = usage(tenant);
     let mut fields = Fields::default();
     fields
@@ -399,8 +400,8 @@ mod tests {
             nodes: 2,
             created: "2026-01-01T00:00:00.000Z".into(),
             revision: 7,
+            ceiling: stor_api::objects::Limits::default(),
         };
-        let tenant = TenantDetails::new(tenant, stor_api::objects::Limits::default());
         let text = details(&tenant, &["k1".into(), "k2".into()], &[("db1".into(), 1 << 30)]);
         insta::assert_snapshot!(anstream::adapter::strip_str(&text).to_string());
     }

@@ -7,10 +7,10 @@ use serde::Serialize;
 use serde_json::json;
 use stor_api::calls;
 use stor_api::objects::{Secret, Webhook, WebhookSpec};
-use stor_input::text::{self, printable};
+use stor_input::text::printable;
 use uuid::Uuid;
 
-use crate::commands::remote::access::{read_certificates, unreadable};
+use crate::commands::remote::access::{read_certificates, read_secret_file};
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::Failure;
@@ -92,10 +92,7 @@ pub(crate) async fn run(context: &Context, verb: WebhookVerb) -> Result<(), Fail
 }
 
 fn read(flag: &str, path: Option<&Path>) -> Result<Option<String>, Failure> {
-    let text = path
-        .map(text::read)
-        .transpose()
-        .map_err(|error| unreadable(flag, &error))?;
+    let text = path.map(|path| read_secret_file(flag, path)).transpose()?;
     Ok(text.map(|text| text.trim().to_owned()))
 }
 
@@ -103,17 +100,18 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     // 64 hexadecimal digits are also the Base64 form of 48 bytes. They hold 244 random bits.
     let generate = || format!("whsec_{}{}", Uuid::new_v4().simple(), Uuid::new_v4().simple());
     let url = read("--receiver-file", args.receiver_file.as_deref())?.or(args.receiver);
-    let mut spec = WebhookSpec::default();
-    spec.name = args.name;
-    spec.url = Secret(url.unwrap_or_default());
-    spec.secret = Secret(read("--secret-file", args.secret_file.as_deref())?.unwrap_or_else(generate));
-    spec.min_severity = serde_json::from_value(args.min_severity.into()).ok();
-    spec.format = serde_json::from_value(args.format.into()).unwrap_or_default();
-    spec.ca_certificates = args
-        .receiver_ca_file
-        .as_deref()
-        .map(read_certificates)
-        .transpose()?;
+    let spec = WebhookSpec {
+        name: args.name,
+        url: Secret(url.unwrap_or_default()),
+        secret: Secret(read("--secret-file", args.secret_file.as_deref())?.unwrap_or_else(generate)),
+        min_severity: serde_json::from_value(args.min_severity.into()).ok(),
+        format: serde_json::from_value(args.format.into()).unwrap_or_default(),
+        ca_certificates: args
+            .receiver_ca_file
+            .as_deref()
+            .map(read_certificates)
+            .transpose()?,
+    };
     let webhook = context.send(calls::create_webhook(&spec)).await?;
     let (name, secret) = (spec.name, args.secret_file.is_none().then_some(spec.secret.0));
     context

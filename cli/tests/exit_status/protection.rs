@@ -1,7 +1,7 @@
 //! Mirrors, requested runs and restores in place: what they confirm, and when they report success.
 
 use serde_json::{Value, json};
-use stor_api::objects::{Backup, BackupJob, LastBackup, Mirror, Schedule, VolumeDetails, VolumeState};
+use stor_api::objects::{Backup, BackupJob, LastBackup, Mirror, Schedule, VolumeState};
 
 use super::{err, fake, out, storctl, volume};
 
@@ -119,7 +119,7 @@ fn restore_in_place_names_the_snapshot_of_the_previous_content() {
 
 #[test]
 fn lists_show_protection_and_the_origin_of_backups() {
-    let mut saved = VolumeDetails::new(volume(VolumeState::Healthy), 4096, None);
+    let mut saved = volume(VolumeState::Healthy);
     let broken = with(&saved, &json!({"restore_incomplete": true}));
     saved.last_backup = Some(LastBackup::new(
         "r".into(),

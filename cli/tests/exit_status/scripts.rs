@@ -67,8 +67,12 @@ fn only_the_named_object_may_be_missing() {
         run(vec![missing(object)], &format!("{line} -y"), status);
     }
     // A missing backup must not end the command before it has looked at the next one.
+    // The fake controller gives a dry run only responses that have steps.
+    let of_dry_run = |(status, body): (u16, String)| (status, body.replacen('{', r#"{"steps":[],"#, 1));
     run(
-        vec![missing("backup v@a"), rejection(403).remove(0)],
+        [missing("backup v@a"), rejection(403).remove(0)]
+            .map(of_dry_run)
+            .into(),
         &line.replace("v@a", "v@a v@b"),
         5,
     );
@@ -143,7 +147,7 @@ fn a_tenant_sees_only_volumes_in_its_status() {
 
 #[test]
 fn a_ceiling_keeps_the_other_rate_and_its_refusal_changes_nothing() {
-    let mut class = stor_api::objects::ClassDetails::default();
+    let mut class = stor_api::objects::Class::default();
     class.ceiling.iops = Some(500);
     let controller = fake(vec![ok(&json!(class))]);
     assert!(

@@ -7,10 +7,10 @@ use crate::Time;
 use crate::command::{Action, By, Note};
 use crate::context::Apply;
 use crate::db::{Loading, from_columns, query, statements, stored_text};
-use crate::feature_version::DENIAL_RETENTION;
 use crate::log_filter::LogFilter;
 use crate::objects::annotation::DeleteAnnotation;
 use crate::objects::attachment::{ChangeSecondary, Detach};
+use crate::objects::backup::TrashBackup;
 use crate::objects::node::CordonNode;
 use crate::objects::pool::{ChangePool, DeletePool, ReplacePool};
 use crate::objects::remote::ChangeRemote;
@@ -32,8 +32,7 @@ const MAX_LOGIN_ENTRIES: u32 = 2000;
 
 statements! {
     pub(crate) ADD_AUDIT = "INSERT INTO audit (seq, time, who, origin, request, change, outcome) \
-        SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ?, ? FROM audit";
-    TRIM_AUDIT = "DELETE FROM audit WHERE seq <= (SELECT MAX(seq) FROM audit) - ?";
+        SELECT MAX(COALESCE(MAX(seq), 0) + 1, COALESCE((SELECT first_number FROM cluster), 0)), ?, ?, ?, ?, ?, ? FROM audit";
     TRIM_AUDIT_TO_COUNT = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit ORDER BY seq \
         LIMIT MAX(0, COALESCE((SELECT count FROM totals WHERE kind = 'audit'), 0) - ?))";
     TRIM_AUDIT_OF_CHANGE = "DELETE FROM audit WHERE seq IN (SELECT seq FROM audit WHERE change = ? \
@@ -172,6 +171,11 @@ impl Subject {
             Action::RestoreSnapshot(restore) => {
                 snapshot(&restore.snapshot, format!(" as {}", restore.new.name))
             }
+            Action::Reinstate(args) => volume(&args.item.volume, String::new()),
+            Action::UndeleteBackup(args) => named(
+                &args.description.backup.to_string(),
+                format!(" in {}", args.remote),
+            ),
             Action::RollBack(rollback) => snapshot(&rollback.snapshot, String::new()),
             Action::UndoRollBack(UndoRollBack { volume: id, .. })
             | Action::Detach(Detach { volume: id, .. }) => volume(id, String::new()),
@@ -220,7 +224,7 @@ impl Subject {
                 &job.subject.description.backup.to_string(),
                 format!(" in {}", job.remote),
             ),
-            Action::DeleteBackup(job) => {
+            Action::DeleteBackup(job) | Action::TrashBackup(TrashBackup { job, .. }) => {
                 let names: Vec<_> = job
                     .subject
                     .backups
@@ -314,9 +318,7 @@ impl Apply<'_> {
 
     /// Removes the oldest entries. Denied requests and logins have their own limits.
     async fn trim_audit(&mut self, action: &Action) -> Result<(), sqlx::Error> {
-        if matches!(action, Action::Note(Note { name, .. }) if name == DENIED_REQUEST)
-            && self.feature_version >= DENIAL_RETENTION
-        {
+        if matches!(action, Action::Note(Note { name, .. }) if name == DENIED_REQUEST) {
             query(TRIM_AUDIT_OF_CHANGE, (DENIED_REQUEST, MAX_DENIAL_ENTRIES))
                 .execute(self.conn)
                 .await?;
@@ -326,12 +328,9 @@ impl Apply<'_> {
                 .execute(self.conn)
                 .await?;
         }
-        let (statement, limit) = if self.feature_version >= DENIAL_RETENTION {
-            (TRIM_AUDIT_TO_COUNT, MAX_AUDIT_ENTRIES + MAX_DENIAL_ENTRIES)
-        } else {
-            (TRIM_AUDIT, MAX_AUDIT_ENTRIES)
-        };
-        query(statement, limit).execute(self.conn).await?;
+        query(TRIM_AUDIT_TO_COUNT, MAX_AUDIT_ENTRIES + MAX_DENIAL_ENTRIES)
+            .execute(self.conn)
+            .await?;
         Ok(())
     }
 }

@@ -21,16 +21,11 @@ use uuid::Uuid;
 
 use crate::Time;
 use crate::context::{Apply, ApplyResult};
-use crate::feature_version::{
-    ANNOTATIONS, BACKUP_CHECKS, BACKUPS, CHECKSUMS, CLUSTER_NAMES, DATA_GUARDS, ENGINE_ROLLOUTS,
-    FAULT_RECOVERY, FREEZE, INTEGRATIONS, LOGINS, MIRRORS, NODE_EXPIRY, PLACEMENT_CONTROLS, POOL_DISKS,
-    PROTECTION, SCHEDULE_CONTROLS, SCHEDULES, SITES, SLOW_REPLICAS, SOURCE_NETWORKS, TARGETS, TEAMS, TRASH,
-    VOLUME_FORMATS, when,
-};
+use crate::feature_version::{DEFAULT_TRASH, GRANTED_ACCESS};
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
-    login, mirror, node, pool, recovery, remote, replica, schedule, scrub, signing_key, snapshot, target,
-    tenant, transfer, volume, webhook,
+    expendable, login, mirror, node, pool, recovery, remote, replica, schedule, scrub, signing_key, snapshot,
+    target, tenant, transfer, volume, webhook,
 };
 use crate::outcome::{Kind, Outcome};
 
@@ -73,14 +68,14 @@ pub struct Command {
 }
 
 /// Declares the commands. A row has the variant of [`Action`] with its arguments, the method of [`Apply`] that applies
-/// it, and the feature version from which it may enter the log.
+/// it, and, if the previous release lacks it, `since` and the feature version from which it may enter the log.
 macro_rules! commands {
     ($(
         $(#[$attribute:meta])*
         $variant:ident
         $(($arguments:ident: $type:ty))?
         $({ $($(#[$field_attribute:meta])* $field:ident: $field_type:ty,)* })?
-        => $method:ident($($passed:expr),*), since $version:expr;
+        => $method:ident($($passed:expr),*) $(, since $version:expr)?;
     )*) => {
         /// A change to the catalogue. An `expect` field holds the object's revision as read by the proposer; `None`
         /// skips the check.
@@ -95,11 +90,11 @@ macro_rules! commands {
             /// or ignore one of its fields.
             ///
             /// A field does not count if the command must work without it and every controller ignores it below its
-            /// version, as with the milestone of a detach.
+            /// version.
             #[expect(unused_variables, reason = "few versions depend on the arguments")]
             pub fn required_version(&self) -> u32 {
                 match self {
-                    $(Self::$variant $(($arguments))? $({ $($field,)* })? => $version,)*
+                    $(Self::$variant $(($arguments))? $({ $($field,)* })? => 0 $(+ $version)?,)*
                 }
             }
         }
@@ -115,170 +110,176 @@ macro_rules! commands {
     };
 }
 
+/// The feature version of a command that needs `version` only with some arguments.
+fn version_if(is_needed: bool, version: u32) -> u32 {
+    if is_needed { version } else { 0 }
+}
+
 commands! {
     /// Creates or replaces an annotation.
-    SetAnnotation(write: annotation::AnnotationWrite) => set_annotation(write), since ANNOTATIONS;
+    SetAnnotation(write: annotation::AnnotationWrite) => set_annotation(write);
     /// Deletes an annotation.
     DeleteAnnotation(args: annotation::DeleteAnnotation)
-        => delete_annotation(args.kind, &args.name, args.expect), since ANNOTATIONS;
+        => delete_annotation(args.kind, &args.name, args.expect);
 
     /// Creates an API token.
     AddApiToken(new: api_token::NewApiToken)
-        => add_api_token(new), since when(!new.networks.is_empty(), SOURCE_NETWORKS);
+        => add_api_token(new), since version_if(new.role == api_token::Role::Join, GRANTED_ACCESS);
     /// Records that the holder of an API token now pins another CA.
-    RenewApiToken(args: api_token::RenewApiToken) => renew_api_token(&args.id, &args.ca_fingerprint), since 0;
+    RenewApiToken(args: api_token::RenewApiToken) => renew_api_token(&args.id, &args.ca_fingerprint);
     /// Revokes an API token.
-    DeleteApiToken(args: api_token::DeleteApiToken) => delete_api_token(&args.name, args.expect), since 0;
+    DeleteApiToken(args: api_token::DeleteApiToken) => delete_api_token(&args.name, args.expect);
 
     /// Attaches a volume on a node, which authorizes the node to run its engine.
-    Attach(attach: attachment::Attach) => request_attach(attach), since 0;
+    Attach(attach: attachment::Attach) => request_attach(attach);
     /// Detaches a volume from its owner.
-    Detach(args: attachment::Detach) => request_detach(args), since 0;
+    Detach(args: attachment::Detach) => request_detach(args);
     /// Withdraws the pending detach of an attachment that has these settings.
-    WithdrawDetach(attach: attachment::Attach) => withdraw_detach(attach), since DATA_GUARDS;
+    WithdrawDetach(attach: attachment::Attach) => withdraw_detach(attach);
     /// Changes a secondary attachment.
     #[serde(rename = "change-guest")]
     ChangeSecondary(args: attachment::ChangeSecondary)
-        => change_secondary(args.volume, &args.node, args.number, args.change), since 0;
+        => change_secondary(args.volume, &args.node, args.number, args.change);
 
     /// Queues the backup of a snapshot.
-    CreateBackup(job: backup::NewBackup) => create_backup(job, false), since BACKUPS;
+    CreateBackup(job: backup::NewBackup) => create_backup(job, false);
     /// Queues a backup that takes nothing from earlier ones.
-    CreateFullBackup(job: backup::NewBackup) => create_backup(job, true), since BACKUP_CHECKS;
+    CreateFullBackup(job: backup::NewBackup) => create_backup(job, true);
     /// Creates a volume whose replicas are filled from a backup.
-    RestoreBackup(job: Box<backup::NewJob<backup::BackupRestore>>)
-        => restore_backup(job), since BACKUPS.max(job.subject.new.required_version());
+    RestoreBackup(job: Box<backup::NewJob<backup::BackupRestore>>) => restore_backup(job);
     /// Queues the verification of a backup.
     VerifyBackup(job: Box<backup::NewJob<Record>>)
-        => request_backup_job((job.id, &job.remote), Task::Verify(job.subject.clone())), since BACKUPS;
-    /// Queues the deletion of backups.
-    DeleteBackup(job: backup::NewJob<Deletion>)
-        => request_backup_job((job.id, &job.remote), Task::Delete(job.subject.clone())), since BACKUPS;
+        => request_backup_job((job.id, &job.remote), Task::Verify(job.subject.clone()));
+    /// Queues the deletion of backups, also of those in the trash.
+    DeleteBackup(job: backup::NewJob<Deletion>) => delete_backup(job);
+    /// Deletes a backup so that the deletion can be undone. Its job ends at once.
+    TrashBackup(args: backup::TrashBackup) => trash_backup(args), since DEFAULT_TRASH;
+    /// Takes a backup out of the trash.
+    UndeleteBackup(args: Box<backup::UndeleteBackup>) => undelete_backup(args), since DEFAULT_TRASH;
     /// Gives a job to a node, or returns it to the queue.
     AssignBackupJob(args: backup::AssignBackupJob)
-        => assign_backup_job(args.id, args.from.as_deref(), args.to.as_deref()), since BACKUPS;
+        => assign_backup_job(args.id, args.from.as_deref(), args.to.as_deref());
     /// Records the end of a job.
-    FinishBackupJob(end: Box<backup::JobEnd>)
-        => finish_backup_job(end), since BACKUPS.max(when(end.record.is_some(), SCHEDULE_CONTROLS));
+    FinishBackupJob(end: Box<backup::JobEnd>) => finish_backup_job(end);
     /// Cancels a job.
     CancelBackupJob {
         /// Job ID.
         id: Uuid,
-    } => cancel_backup_job(*id), since BACKUPS;
+    } => cancel_backup_job(*id);
     /// Takes a snapshot of a detached volume, and queues the job that overwrites it with a backup.
-    RestoreInPlace(args: Box<backup::InPlace>) => restore_in_place(args), since MIRRORS;
+    RestoreInPlace(args: Box<backup::InPlace>) => restore_in_place(args);
 
     /// Prepares a CA rotation. The key of the new CA is then distributed to every controller.
     #[serde(rename = "prepare-authority")]
-    PrepareCa(rotation: ca::CaRotation) => prepare_ca(rotation), since 0;
+    PrepareCa(rotation: ca::CaRotation) => prepare_ca(rotation);
     /// Makes the prepared CA the issuer. The previous CA remains trusted.
     #[serde(rename = "succeed-authority")]
-    RotateCa(rotation: ca::CaRotation) => rotate_ca(rotation), since 0;
+    RotateCa(rotation: ca::CaRotation) => rotate_ca(rotation);
     /// Finishes a CA rotation: the previous CA is no longer trusted.
     #[serde(rename = "drop-authority")]
     DropPreviousCa {
         /// Certificate (PEM) of the issuing CA, as read by the proposer.
         #[serde(rename = "stays")]
         current: String,
-    } => drop_previous_ca(current), since 0;
+    } => drop_previous_ca(current);
     /// Recovers keys that nodes report as revoked before the catalogue was restored from a backup.
     #[serde(rename = "recall-revoked")]
     RecoverRevokedKeys {
         /// Fingerprints, as in [`Action::Join`].
         keys: Vec<String>,
-    } => recover_revoked_keys(keys), since 0;
+    } => recover_revoked_keys(keys);
 
     /// Sets the I/O ceiling for each volume of a tenant.
-    SetTenantCeiling(args: ceiling::SetCeiling) => set_ceiling(Kind::Tenant, args), since TEAMS;
+    SetTenantCeiling(args: ceiling::SetCeiling) => set_ceiling(Kind::Tenant, args);
     /// Sets the I/O ceiling for each volume of a class.
-    SetClassCeiling(args: ceiling::SetCeiling) => set_ceiling(Kind::Class, args), since TEAMS;
+    SetClassCeiling(args: ceiling::SetCeiling) => set_ceiling(Kind::Class, args);
 
     /// Turns the checksums of a volume on or off.
-    SetChecksums(args: checksums::SetChecksums) => set_checksums(args), since CHECKSUMS;
+    SetChecksums(args: checksums::SetChecksums) => set_checksums(args);
     /// Records that replicas have checksums, and whether their conversion is complete.
-    ChecksumsObserved(args: checksums::ChecksumsObserved) => checksums_observed(args), since CHECKSUMS;
+    ChecksumsObserved(args: checksums::ChecksumsObserved) => checksums_observed(args);
     /// Records the sectors for which an engine has found no good copy.
-    LostSectorsObserved(args: checksums::LostSectorsObserved) => lost_sectors_observed(args), since CHECKSUMS;
+    LostSectorsObserved(args: checksums::LostSectorsObserved) => lost_sectors_observed(args);
 
     /// Creates a class, which is a template for volumes.
-    CreateClass(spec: class::StoredClassSpec) => create_class(spec), since spec.required_version();
+    CreateClass(spec: class::StoredClassSpec)
+        => create_class(spec), since version_if(spec.keep_deleted == Some(0), DEFAULT_TRASH);
     /// Replaces the settings of a class. Its volumes keep their placement rules.
     ChangeClass(args: class::ChangeClass)
-        => change_class(&args.spec, args.expect), since PLACEMENT_CONTROLS.max(args.spec.required_version());
+        => change_class(&args.spec, args.expect), since version_if(args.spec.keep_deleted == Some(0), DEFAULT_TRASH);
     /// Deletes a class. Volumes created from it are not changed.
-    DeleteClass(args: class::DeleteClass) => delete_class(&args.name, args.expect), since 0;
+    DeleteClass(args: class::DeleteClass) => delete_class(&args.name, args.expect);
 
     /// Sets the cluster ID. Ignored if the cluster already has one.
     InitCluster {
         /// Cluster ID.
         id: Uuid,
-    } => init_cluster(*id), since 0;
+    } => init_cluster(*id);
     /// Gives the cluster a name.
     RenameCluster {
         /// The new name.
         name: String,
-    } => rename_cluster(name), since CLUSTER_NAMES;
+    } => rename_cluster(name);
     /// Records the name of another cluster, unless a later one is known.
     RecordClusterName {
         /// ID of that cluster.
         id: Uuid,
         /// The name in its site file.
         name: stor_backup::site::ClusterName,
-    } => record_cluster_name(*id, name), since CLUSTER_NAMES;
+    } => record_cluster_name(*id, name);
     /// Raises the cluster feature version, once every controller supports it.
     #[serde(rename = "raise-level")]
     RaiseFeatureVersion {
         /// The new version; see [`crate::feature_version`].
         to: u32,
-    } => raise_feature_version(*to), since 0;
+    } => raise_feature_version(*to);
     /// Records an operation outside the catalogue in the audit log. Changes nothing else.
-    Note(args: Note) => note(args), since 0;
+    Note(args: Note) => note(args);
     /// Starts a rebalance, or changes its limit.
     StartRebalance {
         /// How many replicas may move at a time.
         max_moves: u32,
-    } => start_rebalance(*max_moves), since FAULT_RECOVERY;
+    } => start_rebalance(*max_moves);
     /// Ends the rebalance. Moves that have started are completed.
     EndRebalance {
         /// `true` if no moves remain, `false` if the rebalance was cancelled.
         finished: bool,
-    } => end_rebalance(*finished), since FAULT_RECOVERY;
+    } => end_rebalance(*finished);
 
     /// Starts to hand attachments over to engines of their satellites' builds.
-    UpgradeEngines(new: engine_rollout::NewRollout)
-        => start_engine_rollout(new, false), since ENGINE_ROLLOUTS;
+    UpgradeEngines(new: engine_rollout::NewRollout) => start_engine_rollout(new, false);
     /// Starts to hand attachments back to engines of their previous builds.
-    RollBackEngines(new: engine_rollout::NewRollout)
-        => start_engine_rollout(new, true), since ENGINE_ROLLOUTS;
+    RollBackEngines(new: engine_rollout::NewRollout) => start_engine_rollout(new, true);
     /// Stops the running engine upgrade, and starts to roll back the engines that it has changed.
     AbortEngineUpgrade(args: engine_rollout::AbortEngineUpgrade)
-        => abort_engine_upgrade(args.expect, &args.reason), since ENGINE_ROLLOUTS;
+        => abort_engine_upgrade(args.expect, &args.reason);
     /// Takes the next step of the running engine upgrade or rollback.
     AdvanceEngineRollout(args: engine_rollout::AdvanceEngineRollout)
-        => advance_engine_rollout(args.expect, &args.step), since ENGINE_ROLLOUTS;
+        => advance_engine_rollout(args.expect, &args.step);
 
     /// Adds a join token.
-    AddToken(new: enrollment::NewToken) => add_token(new), since 0;
+    AddToken(new: enrollment::NewToken) => add_token(new);
     /// Revokes all join tokens for a name.
     #[serde(rename = "end-tokens")]
-    RevokeJoinTokens(args: enrollment::RevokeJoinTokens)
-        => revoke_join_tokens(&args.role, &args.name), since 0;
+    RevokeJoinTokens(args: enrollment::RevokeJoinTokens) => revoke_join_tokens(&args.role, &args.name);
     /// Enrolls a node or controller that presented a join token.
-    Join(args: enrollment::Join)
-        => join(&args.token, &args.secret, (&args.role, &args.name), &args.key), since 0;
+    Join(args: enrollment::Join) => join(&args.token, &args.secret, (&args.role, &args.name), &args.key);
     /// Recovers the enrollment of a node or controller that has a certificate from the cluster's CA, but
     /// joined after the restored backup was taken.
     #[serde(rename = "recall-member")]
     RecoverEnrollment(args: enrollment::RecoverEnrollment)
-        => recover_enrollment(&args.role, &args.name, &args.key), since 0;
+        => recover_enrollment(&args.role, &args.name, &args.key);
+
+    /// Deletes for good what only the default trash has kept.
+    GiveUp(args: expendable::GiveUp) => give_up(args), since DEFAULT_TRASH;
 
     /// Starts a session.
-    LogIn(new: Box<login::Session>) => log_in(new), since LOGINS;
+    LogIn(new: Box<login::Session>) => log_in(new);
     /// Ends a session, and those that it has opened.
     EndSession {
         /// Session ID, or `user:NAME` or `subject:ID` for all sessions of a user.
         name: String,
-    } => end_session(name), since LOGINS;
+    } => end_session(name);
     /// Replaces or removes the OpenID provider.
     SetOidc {
         /// Its settings.
@@ -286,352 +287,326 @@ commands! {
         /// The revision of the settings from which the new ones were derived.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expect: Option<u64>,
-    } => set_oidc(settings.as_deref(), *expect), since LOGINS;
+    } => set_oidc(settings.as_deref(), *expect);
 
     /// Creates an empty standby volume.
-    CreateMirror(args: Box<mirror::CreateMirror>) => create_mirror(args), since MIRRORS;
+    CreateMirror(args: Box<mirror::CreateMirror>) => create_mirror(args);
     /// Changes the role of volumes.
-    SwitchMirrors(args: mirror::SwitchMirrors) => switch_mirrors(args), since args.required_version();
+    SwitchMirrors(args: mirror::SwitchMirrors) => switch_mirrors(args);
     /// Takes the leader's next step for a mirror or a group of them.
-    AdvanceMirrors(args: mirror::AdvanceMirrors) => advance_mirrors(args), since args.step.required_version();
+    AdvanceMirrors(args: mirror::AdvanceMirrors) => advance_mirrors(args);
     /// Deletes a mirror. Its volume is kept.
     DeleteMirror {
         /// Volume name.
         name: String,
-    } => delete_mirror(name), since MIRRORS;
+    } => delete_mirror(name);
     /// Creates or changes a mirror group, if it still has the revision in the argument.
-    SetMirrorGroup(group: Box<mirror::MirrorGroup>) => set_mirror_group(group), since SITES;
+    SetMirrorGroup(group: Box<mirror::MirrorGroup>) => set_mirror_group(group);
     /// Deletes a mirror group and the mirrors of its members.
-    DeleteMirrorGroup(args: mirror::DeleteMirrorGroup) => delete_mirror_group(args), since SITES;
+    DeleteMirrorGroup(args: mirror::DeleteMirrorGroup) => delete_mirror_group(args);
     /// Creates a volume from the applied snapshot of each of several standbys, or none.
-    CloneStandbys(args: mirror::CloneStandbys) => clone_standbys(args), since SITES;
+    CloneStandbys(args: mirror::CloneStandbys) => clone_standbys(args);
 
     /// Registers a node.
-    RegisterNode(spec: node::StoredNodeSpec) => register_node(spec), since 0;
+    RegisterNode(spec: node::StoredNodeSpec) => register_node(spec);
     /// Sets a node's properties and address. An empty value removes a property.
     ChangeNode(args: node::ChangeNode)
-        => change_node(&args.name, args.expect, &args.properties, args.address.as_deref()),
-        since when(args.address.is_some(), FAULT_RECOVERY);
-    /// Deletes a tenant's offline node that has no attachments and can rejoin. Requires
-    /// [`crate::feature_version::NODE_EXPIRY`].
-    ExpireNode(args: node::ExpireNode) => expire_node(&args.name, &args.offline_since), since NODE_EXPIRY;
+        => change_node(&args.name, args.expect, &args.properties, args.address.as_deref());
+    /// Deletes a tenant's offline node that has no attachments and can rejoin.
+    ExpireNode(args: node::ExpireNode) => expire_node(&args.name, &args.offline_since);
     /// Deletes a node that has no replicas and no attachments.
-    DeleteNode(args: node::DeleteNode) => delete_node(&args.name, args.expect, args.force), since 0;
+    DeleteNode(args: node::DeleteNode) => delete_node(&args.name, args.expect, args.force);
     /// Records the information from the first message of a satellite's session.
     #[serde(rename = "node-seen")]
-    NodeReported(args: node::NodeReported)
-        => node_reported(&args.name, &args.info), since when(args.info.rejoins, NODE_EXPIRY);
+    NodeReported(args: node::NodeReported) => node_reported(&args.name, &args.info);
     /// Records that a node connected or went offline, with an event and the time at which it went offline.
-    NodeConnection(args: node::NodeConnection) => node_connection(&args.name, args.online), since 0;
+    NodeConnection(args: node::NodeConnection) => node_connection(&args.name, args.online);
     /// Starts or cancels the evacuation of a node.
     #[serde(rename = "empty-node")]
-    EvacuateNode(args: node::EvacuateNode) => evacuate_node(&args.name, args.mode), since 0;
+    EvacuateNode(args: node::EvacuateNode) => evacuate_node(&args.name, args.mode);
     /// Stops or resumes the placement of new replicas on a node.
-    CordonNode(args: node::CordonNode)
-        => cordon_node(&args.name, args.expect, args.cordoned), since PLACEMENT_CONTROLS;
+    CordonNode(args: node::CordonNode) => cordon_node(&args.name, args.expect, args.cordoned);
 
     /// Creates a pool on one node.
-    CreatePool(spec: pool::StoredPoolSpec) => create_pool(spec), since 0;
+    CreatePool(spec: pool::StoredPoolSpec) => create_pool(spec);
     /// Changes a pool on one node. A setting that is `None` is left unchanged.
     ChangePool(args: pool::ChangePool)
-        => change_pool(&args.name, &args.node, args.expect, args.tags.as_deref(), args.overprovision_milli),
-        since 0;
+        => change_pool(&args.name, &args.node, args.expect, args.tags.as_deref(), args.overprovision_milli);
     /// Records that a node has finished creating pools.
-    PoolsObserved(args: pool::PoolsObserved) => pools_observed(&args.node, &args.ready), since 0;
+    PoolsObserved(args: pool::PoolsObserved) => pools_observed(&args.node, &args.ready);
     /// Records that a pool's storage has failed or recovered.
-    PoolFailure(args: pool::PoolFailure)
-        => pool_failure(&args.name, &args.node, args.failed), since FAULT_RECOVERY;
+    PoolFailure(args: pool::PoolFailure) => pool_failure(&args.name, &args.node, args.failed);
     /// Gives a pool new storage. Everything on the previous storage is lost.
-    ReplacePool(args: pool::ReplacePool)
-        => replace_pool(&args.spec, args.expect, args.force), since FAULT_RECOVERY;
+    ReplacePool(args: pool::ReplacePool) => replace_pool(&args.spec, args.expect, args.force);
     /// Records what identifies the storage of a pool.
-    PoolIdentified(args: pool::PoolIdentified) => pool_identified(args), since POOL_DISKS;
+    PoolIdentified(args: pool::PoolIdentified) => pool_identified(args);
     /// Has a node give its thin pool more space.
-    ExtendPool(args: pool::ExtendPool) => extend_pool(args), since POOL_DISKS;
+    ExtendPool(args: pool::ExtendPool) => extend_pool(args);
     /// Records the result of an extension.
-    PoolExtended(args: pool::PoolExtended) => pool_extended(args), since POOL_DISKS;
+    PoolExtended(args: pool::PoolExtended) => pool_extended(args);
     /// Deletes a pool that has no replicas. Its directory is not removed.
     DeletePool(args: pool::DeletePool)
-        => delete_pool(&args.name, &args.node, args.expect, args.force, args.unusable_reason.as_deref()),
-        since 0;
+        => delete_pool(&args.name, &args.node, args.expect, args.force, args.unusable_reason.as_deref());
     /// Reports that a node repaired a pool after an interrupted LVM command. Only records an event, and only
     /// once.
     #[serde(rename = "pool-mended")]
     PoolRepaired(args: pool::PoolRepaired)
-        => pool_repaired(&args.node, &args.pool, &args.description, &args.found), since 0;
+        => pool_repaired(&args.node, &args.pool, &args.description, &args.found);
     /// Records the checksum errors of a pool.
-    PoolErrorsObserved(args: pool::PoolErrorsObserved) => pool_errors_observed(args), since CHECKSUMS;
+    PoolErrorsObserved(args: pool::PoolErrorsObserved) => pool_errors_observed(args);
     /// Resets the checksum errors of a pool.
-    ClearPoolErrors(args: pool::ClearPoolErrors) => clear_pool_errors(args), since CHECKSUMS;
+    ClearPoolErrors(args: pool::ClearPoolErrors) => clear_pool_errors(args);
 
     /// Starts a new timeline and marks all volumes as possibly stale. This is the first entry after a restore
     /// from a backup.
     #[serde(rename = "begin-history")]
-    BeginTimeline(new: recovery::NewTimeline) => begin_timeline(new), since 0;
+    BeginTimeline(new: recovery::NewTimeline) => begin_timeline(new);
     /// Marks volumes as possibly stale, because replicas or engines report newer views than the catalogue has.
     #[serde(rename = "doubt-volumes")]
     MarkUnverified {
         /// Each volume with its reported view.
         #[serde(rename = "seen")]
         reported: Vec<(VolumeId, View)>,
-    } => mark_maybe_stale(reported), since 0;
+    } => mark_maybe_stale(reported);
     /// Marks volumes as verified: every node that could hold a newer view has reported, and none has one.
     #[serde(rename = "trust-volumes")]
     MarkVerified {
         /// Each volume with the view that was verified.
         volumes: Vec<(VolumeId, View)>,
-    } => mark_verified(volumes), since 0;
+    } => mark_verified(volumes);
     /// Completes the recovery: every node has reported, and no data remains that this timeline does not know.
     #[serde(rename = "settle-history")]
     CompleteRecovery {
         /// Timeline ID.
         #[serde(rename = "history")]
         timeline: Uuid,
-    } => complete_recovery(*timeline), since 0;
+    } => complete_recovery(*timeline);
+    /// Lets the access of a restored catalogue work again.
+    ResumeAccess => resume_access(), since GRANTED_ACCESS;
     /// Rebuilds a volume's row from the state that its replicas report.
-    AdoptVolume(adoption: recovery::Adoption)
-        => adopt_volume(adoption), since adoption.required_version();
+    AdoptVolume(adoption: recovery::Adoption) => adopt_volume(adoption);
 
     /// Creates a remote.
-    CreateRemote(spec: Box<remote::StoredRemoteSpec>) => create_remote(spec), since spec.required_version();
+    CreateRemote(spec: Box<remote::StoredRemoteSpec>) => create_remote(spec);
     /// Replaces the settings of a remote.
-    ChangeRemote(args: remote::ChangeRemote)
-        => change_remote(&args.spec, args.expect), since args.spec.required_version();
+    ChangeRemote(args: remote::ChangeRemote) => change_remote(&args.spec, args.expect);
+    /// Grants a remote to a tenant, and gives it the backups of another tenant of its name.
+    HandOverBackups(args: remote::HandOverBackups) => hand_over_backups(args), since GRANTED_ACCESS;
     /// Deletes a remote, but not its backups.
-    DeleteRemote(args: remote::DeleteRemote) => delete_remote(&args.name, args.expect), since BACKUPS;
+    DeleteRemote(args: remote::DeleteRemote) => delete_remote(&args.name, args.expect);
 
     /// Records the replicas that a node has created or deleted.
     ReplicasObserved(args: replica::ReplicasObserved)
-        => replicas_observed(&args.node, &args.ready, &args.deleted), since 0;
+        => replicas_observed(&args.node, &args.ready, &args.deleted);
     /// Reports that a node recovered from corrupt replica metadata. Only records an event, and only once.
     #[serde(rename = "replica-mended")]
     ReplicaRepaired(args: replica::ReplicaRepaired)
-        => replica_repaired(&args.node, args.volume, args.replica, &args.description, &args.found), since 0;
+        => replica_repaired(&args.node, args.volume, args.replica, &args.description, &args.found);
     /// Reports that an engine finds a replica persistently slow. Only records an event.
-    ReplicaSlow(args: replica::ReplicaSlow) => replica_slow(args), since SLOW_REPLICAS;
+    ReplicaSlow(args: replica::ReplicaSlow) => replica_slow(args);
     /// Changes a volume's view at the request of its engine's node; see [`replica::ChangeView::change`].
-    ChangeView(args: replica::ChangeView) => change_view(args.volume, &args.change, &args.caller), since 0;
-    /// Continues a detached volume from a rolled-back or stale replica, and discards the later writes. Requires
-    /// [`crate::feature_version::FAULT_RECOVERY`].
-    AcceptRollback(args: replica::AcceptRollback)
-        => accept_rollback(args.volume, args.expect, args.replica), since FAULT_RECOVERY;
+    ChangeView(args: replica::ChangeView) => change_view(args.volume, &args.change, &args.caller);
+    /// Continues a detached volume from a rolled-back or stale replica, and discards the later writes.
+    AcceptRollback(args: replica::AcceptRollback) => accept_rollback(args.volume, args.expect, args.replica);
     /// Adds a replica to a volume, which may be in use.
-    PlaceReplica(args: replica::PlaceReplica)
-        => place_replica(args.volume, &args.placement, args.replaces), since 0;
+    PlaceReplica(args: replica::PlaceReplica) => place_replica(args.volume, &args.placement, args.replaces);
     /// Lets the new replica of a move replace another replica. The former source stays.
-    RedirectMove(args: replica::RedirectMove) => redirect_move(args), since PROTECTION;
+    RedirectMove(args: replica::RedirectMove) => redirect_move(args);
     /// Removes a replica as soon as no data would be lost.
     #[serde(rename = "leave-replica")]
-    RemoveReplica(args: replica::RemoveReplica) => remove_replica(args.volume, args.replica), since 0;
+    RemoveReplica(args: replica::RemoveReplica) => remove_replica(args.volume, args.replica);
 
     /// Creates a snapshot schedule.
-    CreateSchedule(args: schedule::CreateSchedule)
-        => create_schedule(args.id, &args.name, &args.spec), since args.spec.required_version();
+    CreateSchedule(args: schedule::CreateSchedule) => create_schedule(args.id, &args.name, &args.spec);
     /// Changes, pauses or resumes a schedule. It keeps its snapshots and backups.
-    ChangeSchedule(args: schedule::ChangeSchedule) => change_schedule(args), since SCHEDULE_CONTROLS;
+    ChangeSchedule(args: schedule::ChangeSchedule) => change_schedule(args);
     /// Lets a schedule from a restored catalogue delete again what its retention does not keep.
     ConfirmRetention {
         /// Schedule name.
         name: String,
-    } => confirm_retention(name), since PROTECTION;
+    } => confirm_retention(name);
     /// Starts a run of a schedule on request, even if the schedule is paused.
-    RequestScheduleRun(args: schedule::StartScheduleRun)
-        => start_schedule_run(args, true), since SCHEDULE_CONTROLS;
+    RequestScheduleRun(args: schedule::StartScheduleRun) => start_schedule_run(args, true);
     /// Deletes a snapshot schedule. Its snapshots are kept.
-    DeleteSchedule(args: schedule::DeleteSchedule)
-        => delete_schedule(&args.name, args.expect), since SCHEDULES;
+    DeleteSchedule(args: schedule::DeleteSchedule) => delete_schedule(&args.name, args.expect);
     /// Starts a run of a schedule.
-    StartScheduleRun(args: schedule::StartScheduleRun) => start_schedule_run(args, false), since SCHEDULES;
+    StartScheduleRun(args: schedule::StartScheduleRun) => start_schedule_run(args, false);
     /// Requests the next snapshots of a run.
-    ContinueScheduleRun(batch: schedule::RunBatch) => continue_schedule_run(batch), since SCHEDULES;
+    ContinueScheduleRun(batch: schedule::RunBatch) => continue_schedule_run(batch);
     /// Plans the runs of a schedule from now, because a wrong clock has left it with a time in the future.
-    RewindSchedule(args: schedule::RewindSchedule) => rewind_schedule(args), since SITES;
+    RewindSchedule(args: schedule::RewindSchedule) => rewind_schedule(args);
     /// Applies a schedule's retention rules to one volume.
     PruneSnapshots(args: schedule::PruneSnapshots)
-        => prune_snapshots(args.schedule, args.after, &args.expired), since SCHEDULES;
+        => prune_snapshots(args.schedule, args.after, &args.expired);
 
     /// Starts a scrub, which compares all replicas of a volume.
-    StartScrub(args: scrub::StartScrub) => start_scrub(args, false), since 0;
+    StartScrub(args: scrub::StartScrub) => start_scrub(args, false);
     /// Ends the running scrub.
-    EndScrub(args: scrub::EndScrub) => end_scrub(&args.volume, args.run, args.overdue), since 0;
+    EndScrub(args: scrub::EndScrub) => end_scrub(&args.volume, args.run, args.overdue);
     /// Acknowledges the scrub findings of a volume.
     AcknowledgeScrub {
         /// Volume name.
         volume: String,
-    } => acknowledge_scrub(volume), since 0;
+    } => acknowledge_scrub(volume);
     /// Starts a scrub that also accepts the content of lost sectors.
-    AcceptLostSectors(args: scrub::StartScrub) => start_scrub(args, true), since CHECKSUMS;
+    AcceptLostSectors(args: scrub::StartScrub) => start_scrub(args, true);
 
     /// Registers a controller's signing key for attach tokens, and retires its previous key. Only the public
     /// key is stored, so the log, snapshots and backups contain no secret.
     #[serde(rename = "add-signer")]
-    AddSigningKey(args: signing_key::AddSigningKey)
-        => add_signing_key(args.controller, &args.name, args.key), since 0;
+    AddSigningKey(args: signing_key::AddSigningKey) => add_signing_key(args.controller, &args.name, args.key);
     /// Retires the signing keys of a removed controller. Tokens signed with them cannot open a new epoch.
     #[serde(rename = "retire-signers")]
     RetireSigningKeys {
         /// Raft ID of the controller.
         controller: u64,
-    } => retire_signing_keys(*controller), since 0;
+    } => retire_signing_keys(*controller);
 
     /// Creates a group of snapshots at one point in time. Either all become ready, or none.
-    CreateSnapshots(args: snapshot::CreateSnapshots)
-        => request_snapshots(args), since when(args.freeze, FREEZE);
+    CreateSnapshots(args: snapshot::CreateSnapshots) => request_snapshots(args);
     /// Records what the nodes have reported about the file system freezes of a snapshot group.
-    AdvanceFreeze(args: snapshot::AdvanceFreeze) => advance_freeze(args), since FREEZE;
+    AdvanceFreeze(args: snapshot::AdvanceFreeze) => advance_freeze(args);
     /// Commits a snapshot group: every engine of the group has paused writes, so the snapshots may be taken.
     #[serde(rename = "go-snapshots")]
     CommitSnapshots {
         /// Group ID.
         #[serde(rename = "batch")]
         group: Uuid,
-    } => commit_snapshots(*group), since 0;
+    } => commit_snapshots(*group);
     /// Fails a snapshot group that timed out or cannot be created.
-    FailSnapshots(args: snapshot::FailSnapshots) => fail_snapshots(args.group, &args.reason), since 0;
+    FailSnapshots(args: snapshot::FailSnapshots) => fail_snapshots(args.group, &args.reason);
     /// Marks a snapshot and its snapshot replicas for removal.
-    DeleteSnapshot(args: snapshot::DeleteSnapshot) => delete_snapshot(args.snapshot, args.expect), since 0;
+    DeleteSnapshot(args: snapshot::DeleteSnapshot) => delete_snapshot(args.snapshot, args.expect);
     /// Records the snapshot replicas that a node has deleted, created or lost.
     #[serde(rename = "copies-observed")]
     SnapshotReplicasObserved(args: snapshot::SnapshotReplicasObserved)
-        => snapshot_replicas_observed(&args.node, &args.deleted, &args.created, &args.lost), since 0;
+        => snapshot_replicas_observed(&args.node, &args.deleted, &args.created, &args.lost);
     /// Rebuilds a missing replica of a ready snapshot from another snapshot replica.
     #[serde(rename = "recopy-snapshot")]
     RebuildSnapshotReplica(args: snapshot::RebuildSnapshotReplica)
-        => rebuild_snapshot_replica(args.snapshot, args.replica), since 0;
+        => rebuild_snapshot_replica(args.snapshot, args.replica);
     /// Deletes a snapshot replica from a pool in which its volume no longer has a replica.
     #[serde(rename = "drop-copy")]
     DropSnapshotReplica(args: snapshot::DropSnapshotReplica)
-        => drop_snapshot_replica(args.snapshot, args.replica), since 0;
+        => drop_snapshot_replica(args.snapshot, args.replica);
     /// Clones a volume through a temporary snapshot, which is deleted when the clone is complete.
-    CloneVolume(args: snapshot::CloneVolume)
-        => clone_volume(args.group, &args.snapshot, &args.into),
-        since when(!args.into.properties.is_empty(), INTEGRATIONS);
+    CloneVolume(args: snapshot::CloneVolume) => clone_volume(args.group, &args.snapshot, &args.into);
     /// Fails a clone whose volume cannot be created. The temporary snapshot's data is removed, and the reason
     /// stays visible for a while.
-    FailClone(args: snapshot::FailClone) => fail_clone(args.snapshot, &args.reason), since 0;
+    FailClone(args: snapshot::FailClone) => fail_clone(args.snapshot, &args.reason);
     /// Creates a volume from a snapshot.
-    RestoreSnapshot(restore: snapshot::Restore)
-        => restore_snapshot(restore),
-        since when(restore.transfer, FAULT_RECOVERY).max(restore.new.required_version());
+    RestoreSnapshot(restore: snapshot::Restore) => restore_snapshot(restore);
     /// Places the replicas of a restore again. Only a volume that has never been usable is changed.
-    RetryRestore(args: snapshot::RetryRestore)
-        => retry_restore(&args.restore, args.expect), since FAULT_RECOVERY;
+    RetryRestore(args: snapshot::RetryRestore) => retry_restore(&args.restore, args.expect);
     /// Rolls a detached volume back to one of its snapshots.
-    RollBack(rollback: snapshot::RollBack) => roll_back(rollback), since 0;
+    RollBack(rollback: snapshot::RollBack)
+        => roll_back(rollback), since version_if(rollback.keep_seconds > 0, DEFAULT_TRASH);
+    /// Gives a detached volume the content again that a finished rollback has overwritten.
+    Reinstate(args: snapshot::Reinstate) => reinstate(args), since DEFAULT_TRASH;
     /// Undoes an unfinished rollback, which returns the volume to its previous state.
-    UndoRollBack(args: snapshot::UndoRollBack) => undo_roll_back(args.volume, args.expect), since 0;
+    UndoRollBack(args: snapshot::UndoRollBack) => undo_roll_back(args.volume, args.expect);
     /// Records the verification, damage or repair of a snapshot replica.
-    SnapshotChecked(args: snapshot::SnapshotChecked) => snapshot_checked(args), since CHECKSUMS;
+    SnapshotChecked(args: snapshot::SnapshotChecked) => snapshot_checked(args);
 
     /// Creates a target for a detached volume. The leader then chooses its gateway.
-    CreateTarget(spec: target::StoredTargetSpec) => create_target(spec), since TARGETS;
+    CreateTarget(spec: target::StoredTargetSpec) => create_target(spec);
     /// Replaces the initiators and the nodes of a target.
-    ChangeTarget(args: target::ChangeTarget) => change_target(args), since TARGETS;
+    ChangeTarget(args: target::ChangeTarget) => change_target(args);
     /// Asks a target's gateway to hand it over.
-    MoveTarget(args: target::MoveTarget) => move_target(args), since TARGETS;
+    MoveTarget(args: target::MoveTarget) => move_target(args);
     /// Takes the leader's next step for a target.
-    AdvanceTarget(args: target::AdvanceTarget) => advance_target(args), since TARGETS;
+    AdvanceTarget(args: target::AdvanceTarget) => advance_target(args);
     /// Starts to delete a target. Its volume is kept.
-    DeleteTarget(args: target::DeleteTarget) => delete_target(args), since TARGETS;
+    DeleteTarget(args: target::DeleteTarget) => delete_target(args);
 
     /// Creates a tenant.
-    CreateTenant(spec: tenant::StoredTenantSpec) => create_tenant(spec), since 0;
+    CreateTenant(spec: tenant::StoredTenantSpec) => create_tenant(spec);
     /// Changes a tenant's quotas and allowed pools.
-    ChangeTenant(args: tenant::ChangeTenant) => change_tenant(&args.spec, args.expect), since 0;
+    ChangeTenant(args: tenant::ChangeTenant) => change_tenant(&args.spec, args.expect);
     /// Deletes a tenant that owns nothing, and revokes its tokens.
-    DeleteTenant(args: tenant::DeleteTenant) => delete_tenant(&args.name, args.expect), since 0;
+    DeleteTenant(args: tenant::DeleteTenant) => delete_tenant(&args.name, args.expect);
 
     /// Creates a volume whose replicas are filled by a client.
-    StartImport(args: transfer::StartImport)
-        => start_import(args.id, &args.new), since VOLUME_FORMATS.max(args.new.required_version());
+    StartImport(args: transfer::StartImport) => start_import(args.id, &args.new);
     /// Records that the client has sent all data of an import.
-    FinishImport(args: transfer::FinishImport)
-        => finish_import(args.id, &args.checksum, args.image_bytes), since VOLUME_FORMATS;
+    FinishImport(args: transfer::FinishImport) => finish_import(args.id, &args.checksum, args.image_bytes);
     /// Allows a client to read a snapshot.
-    StartExport(args: transfer::StartExport)
-        => start_export(args.id, &args.snapshot, args.is_temporary), since VOLUME_FORMATS;
+    StartExport(args: transfer::StartExport) => start_export(args.id, &args.snapshot, args.is_temporary);
     /// Ends a transfer, and deletes its incomplete volume or its temporary snapshot.
-    EndTransfer(args: transfer::EndTransfer) => end_transfer(args.id, args.is_expired), since VOLUME_FORMATS;
+    EndTransfer(args: transfer::EndTransfer) => end_transfer(args.id, args.is_expired);
 
     /// Creates a volume, with replicas at the locations that placement chose.
-    CreateVolume(new: volume::NewVolume) => create_volume(new), since new.required_version();
+    CreateVolume(new: volume::NewVolume) => create_volume(new);
     /// Marks a detached volume and its replicas for removal.
-    DeleteVolume(args: volume::DeleteVolume) => request_deletion(args), since 0;
+    DeleteVolume(args: volume::DeleteVolume) => request_deletion(args);
     /// Like [`Action::DeleteVolume`], with all its snapshots. Either everything is deleted, or nothing.
     DeleteVolumeAndSnapshots(args: volume::DeleteVolumeAndSnapshots)
-        => delete_volume_and_snapshots(&args.name, args.expect, args.absent, args.force.as_ref()),
-        since DATA_GUARDS;
+        => delete_volume_and_snapshots(&args.name, args.expect, args.absent, args.force.as_ref());
     /// Sets or lifts the protection of a volume against deletion and rollback.
-    ProtectVolume(args: volume::ProtectVolume)
-        => protect_volume(&args.name, args.expect, args.protected), since DATA_GUARDS;
+    ProtectVolume(args: volume::ProtectVolume) => protect_volume(&args.name, args.expect, args.protected);
     /// Deletes a detached volume but keeps its snapshots. The volume can no longer be attached, and is
     /// removed with its last snapshot.
     #[serde(rename = "retire-volume")]
-    DeferVolumeDeletion(args: volume::DeferVolumeDeletion)
-        => defer_volume_deletion(&args.name, args.expect), since 0;
+    DeferVolumeDeletion(args: volume::DeferVolumeDeletion) => defer_volume_deletion(&args.name, args.expect);
     /// Deletes a detached volume so that the deletion can be undone. Deleting it under its new name purges it.
-    TrashVolume(args: volume::TrashVolume) => trash_volume(args), since TRASH;
+    TrashVolume(args: volume::TrashVolume)
+        => trash_volume(args), since version_if(args.is_expendable, DEFAULT_TRASH);
     /// Takes a volume out of the trash.
-    UndeleteVolume(args: volume::NameVolume) => undelete_volume(args), since TRASH;
+    UndeleteVolume(args: volume::NameVolume) => undelete_volume(args);
     /// Advances the clock of the trash.
     AgeTrash {
         /// The time that the leader has counted.
         seconds: u64,
-    } => age_trash(*seconds), since TRASH;
+    } => age_trash(*seconds);
     /// Forgets that a schedule has backed up a volume of this name.
     AcceptNoBackups {
         /// Volume name.
         name: String,
-    } => accept_no_backups(name), since PROTECTION;
+    } => accept_no_backups(name);
     /// Renames a detached volume.
-    RenameVolume(args: volume::NameVolume) => rename_volume(args), since TRASH;
+    RenameVolume(args: volume::NameVolume) => rename_volume(args);
     /// Records a volume's desired number of replicas. Other commands add and remove the replicas.
-    SetReplicaCount(args: volume::SetReplicaCount)
-        => set_replica_count(&args.name, args.expect, args.count), since PLACEMENT_CONTROLS;
+    SetReplicaCount(args: volume::SetReplicaCount) => set_replica_count(&args.name, args.expect, args.count);
     /// Starts growing a volume. The size replaces the target of a pending resize.
     ResizeVolume(args: volume::ResizeVolume)
-        => resize_volume(&args.name, args.expect, args.size, &args.pools), since 0;
+        => resize_volume(&args.name, args.expect, args.size, &args.pools);
     /// Cancels a pending resize: the volume keeps its size.
-    CancelResize(args: volume::CancelResize) => cancel_resize(&args.name, args.expect), since FAULT_RECOVERY;
+    CancelResize(args: volume::CancelResize) => cancel_resize(&args.name, args.expect);
     /// Sets the minimum number of in-sync replicas that a volume needs to accept writes.
     #[serde(rename = "set-least-in-sync")]
     SetMinInSync(args: volume::SetMinInSync)
-        => set_min_in_sync(&args.name, args.expect, args.min, args.explicit), since 0;
+        => set_min_in_sync(&args.name, args.expect, args.min, args.explicit);
     /// Sets descriptive properties of a volume. An empty value removes a property.
     #[serde(rename = "describe-volume")]
     SetVolumeProperties(args: volume::SetVolumeProperties)
-        => set_volume_properties(&args.name, args.expect, &args.properties), since 0;
+        => set_volume_properties(&args.name, args.expect, &args.properties);
     /// Changes a volume's class, and discards the placement settings given at its creation.
     #[serde(rename = "reclass-volume")]
     ChangeVolumeClass(args: volume::ChangeVolumeClass)
-        => change_volume_class(&args.name, args.expect, &args.class), since 0;
+        => change_volume_class(&args.name, args.expect, &args.class);
     /// Sets a volume's I/O rate limits.
     #[serde(rename = "limit-volume")]
-    SetRateLimits(args: volume::SetRateLimits)
-        => set_rate_limits(&args.name, args.expect, args.limits), since 0;
+    SetRateLimits(args: volume::SetRateLimits) => set_rate_limits(&args.name, args.expect, args.limits);
     /// Marks a volume as initialized, because its owner reports that a workload uses it.
     #[serde(rename = "use-volume")]
     MarkInitialized(args: volume::MarkInitialized)
-        => mark_initialized(args.volume, args.expect, &args.caller), since 0;
+        => mark_initialized(args.volume, args.expect, &args.caller);
     /// Completes a resize, after every in-sync replica has reported the new size.
-    GrowVolume(args: volume::GrowVolume) => grow_volume(args.volume, args.size, args.expect), since 0;
+    GrowVolume(args: volume::GrowVolume) => grow_volume(args.volume, args.size, args.expect);
     /// Replaces the wrapped key of an encrypted volume.
-    RekeyVolume(args: volume::RekeyVolume)
-        => rekey_volume(&args.name, &args.old, &args.new), since VOLUME_FORMATS;
+    RekeyVolume(args: volume::RekeyVolume) => rekey_volume(&args.name, &args.old, &args.new);
 
     /// Creates a webhook.
-    CreateWebhook(spec: webhook::StoredWebhookSpec)
-        => create_webhook(spec), since TEAMS.max(when(!spec.format.is_standard(), INTEGRATIONS));
+    CreateWebhook(spec: webhook::StoredWebhookSpec) => create_webhook(spec);
     /// Replaces the outbox of a webhook.
-    AdvanceWebhook(args: webhook::AdvanceWebhook)
-        => advance_webhook(args), since TEAMS.max(when(args.outbox.failure.is_some(), INTEGRATIONS));
+    AdvanceWebhook(args: webhook::AdvanceWebhook) => advance_webhook(args);
     /// Deletes a webhook and its undelivered message.
     DeleteWebhook {
         /// Webhook name.
         name: String,
         /// The expected revision.
         expect: Option<u64>,
-    } => delete_webhook(name, *expect), since TEAMS;
+    } => delete_webhook(name, *expect);
 }
 
 impl Apply<'_> {

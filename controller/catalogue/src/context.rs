@@ -5,7 +5,7 @@ use sqlx::SqliteConnection;
 
 use crate::Time;
 use crate::db::{Arguments, Query, query};
-use crate::feature_version::NEWEST;
+use crate::feature_version::{NEWEST, OLDEST};
 use crate::outcome::{Object, Outcome, Rejected};
 
 /// The reason why a command was not applied.
@@ -71,14 +71,6 @@ pub(crate) struct Apply<'a> {
 }
 
 impl Apply<'_> {
-    /// Rejects a command that not every controller supports yet.
-    pub(crate) fn require_feature_version(&self, version: u32, object: &Object) -> ApplyResult<()> {
-        if self.feature_version >= version {
-            return Ok(());
-        }
-        Err(Rejected::until_upgraded(object.clone()).into())
-    }
-
     /// Runs a statement that changes rows.
     pub(crate) fn run(
         &mut self,
@@ -106,10 +98,17 @@ pub(crate) fn count(number: u64, noun: &str) -> String {
 /// The error for an unsupported feature version. It stops the controller, which would otherwise apply
 /// commands differently from the others.
 pub(crate) fn unsupported_version(version: u32) -> sqlx::Error {
-    let message = format!(
-        "the cluster uses feature version {version}, but this controller only supports up to {NEWEST}: \
-         upgrade this controller"
-    );
+    let message = if version < OLDEST {
+        format!(
+            "the log has commands of feature version {version}, and this controller only has the rules since {OLDEST}: \
+             start it again, so that it takes the catalogue from another controller"
+        )
+    } else {
+        format!(
+            "the cluster uses feature version {version}, but this controller only supports up to {NEWEST}: \
+             upgrade this controller"
+        )
+    };
     sqlx::Error::Decode(message.into())
 }
 

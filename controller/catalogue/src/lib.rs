@@ -27,10 +27,14 @@ mod time;
 extern crate self as stor_catalogue;
 
 use std::sync::LazyLock;
+use std::time::SystemTime;
 
+use jiff::Timestamp;
 use sqlx::SqliteConnection;
 use sqlx::migrate::Migrator;
 use stor_raft::Application;
+
+use crate::feature_version::OLDEST;
 
 pub use command::{Action, Command};
 pub use db::Loading;
@@ -62,5 +66,23 @@ impl Application for Catalogue {
         command: &Self::Command,
     ) -> Result<Self::Reply, sqlx::Error> {
         apply(conn, index, command).await
+    }
+
+    async fn is_outdated(conn: &mut SqliteConnection) -> Result<bool, sqlx::Error> {
+        Ok(cluster::cluster_id(conn).await?.is_none() || cluster::feature_version(conn).await? < OLDEST)
+    }
+
+    fn selects_outdated_rules(command: &Command) -> bool {
+        matches!(command.action, Action::RaiseFeatureVersion { to } if to < OLDEST)
+    }
+
+    async fn convert(conn: &mut SqliteConnection, index: u64, now: SystemTime) -> Result<(), sqlx::Error> {
+        let command = Command {
+            at: Timestamp::try_from(now).unwrap_or_default().into(),
+            principal: None,
+            action: Action::RaiseFeatureVersion { to: OLDEST },
+        };
+        // A raise is never rejected.
+        apply(conn, index, &command).await.map(drop)
     }
 }

@@ -8,8 +8,8 @@ use sqlx::SqliteConnection;
 use crate::Time;
 use crate::command::{Action, Command};
 use crate::context::{Apply, ApplyError, ApplyResult, unsupported_version};
-use crate::feature_version::NEWEST;
-use crate::objects::cluster;
+use crate::feature_version::{GRANTED_ACCESS, NEWEST, OLDEST};
+use crate::objects::{cluster, revocation};
 use crate::outcome::Reply;
 
 /// Applies the command of log entry `index` inside the caller's transaction. An `Err` is a database error,
@@ -20,7 +20,7 @@ pub fn apply<'a>(
     command: &'a Command,
 ) -> BoxFuture<'a, Result<Reply, sqlx::Error>> {
     Box::pin(async move {
-        let version = supported_version(conn).await?;
+        let version = supported_version(conn, &command.action).await?;
         let mut apply = Apply {
             conn,
             feature_version: version,
@@ -33,12 +33,42 @@ pub fn apply<'a>(
                 .and_then(|principal| principal.tenant.as_deref()),
             actor: command.principal.as_ref().map(|principal| &*principal.actor),
         };
-        let reply = reply(apply.action(&command.action).await)?;
+        let reply = reply(with_revocations(&mut apply, &command.action).await)?;
         if let Some(principal) = &command.principal {
             apply.audit(principal, &command.action, &reply).await?;
         }
         Ok(reply)
     })
+}
+
+/// Whether the command can end a grant, or make one again. A new token has a new ID.
+fn changes_grants(action: &Action) -> bool {
+    matches!(
+        action,
+        Action::DeleteApiToken(_)
+            | Action::DeleteTenant(_)
+            | Action::SetOidc { .. }
+            | Action::CreateRemote(_)
+            | Action::ChangeRemote(_)
+            | Action::HandOverBackups(_)
+            | Action::DeleteRemote(_)
+            | Action::CreateTarget(_)
+            | Action::ChangeTarget(_)
+            | Action::DeleteTarget(_)
+            | Action::CreateWebhook(_)
+            | Action::DeleteWebhook { .. }
+    )
+}
+
+/// Applies an action, and records the access that it has revoked.
+async fn with_revocations(apply: &mut Apply<'_>, action: &Action) -> ApplyResult {
+    if apply.feature_version < GRANTED_ACCESS || !changes_grants(action) {
+        return apply.action(action).await;
+    }
+    let before = revocation::grants(apply.conn).await?;
+    let outcome = apply.action(action).await?;
+    apply.record_revocations(&before).await?;
+    Ok(outcome)
 }
 
 /// Returns the reply that [`apply`] would give now, without writing anything. With `tenant`, only that
@@ -49,7 +79,7 @@ pub fn check<'a>(
     tenant: Option<&'a str>,
 ) -> BoxFuture<'a, Result<Reply, sqlx::Error>> {
     Box::pin(async move {
-        let version = supported_version(conn).await?;
+        let version = supported_version(conn, action).await?;
         let mut apply = Apply {
             conn,
             feature_version: version,
@@ -63,10 +93,15 @@ pub fn check<'a>(
     })
 }
 
-/// Loads the cluster feature version. Fails if this controller does not support it.
-async fn supported_version(conn: &mut SqliteConnection) -> Result<u32, sqlx::Error> {
+/// Loads the cluster feature version. Fails if this controller lacks its rules for `action`.
+async fn supported_version(conn: &mut SqliteConnection, action: &Action) -> Result<u32, sqlx::Error> {
     let version = cluster::feature_version(conn).await?;
-    if version <= NEWEST {
+    // Every cluster starts at version 0, and gets its first real one from these.
+    let is_setup = matches!(
+        action,
+        Action::InitCluster { .. } | Action::RaiseFeatureVersion { .. }
+    );
+    if version <= NEWEST && (version >= OLDEST || is_setup) {
         Ok(version)
     } else {
         Err(unsupported_version(version))

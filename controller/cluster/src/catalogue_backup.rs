@@ -5,9 +5,11 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use sqlx::ConnectOptions as _;
+use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
+use sqlx::{ConnectOptions as _, Connection as _, SqliteConnection};
 use stor_api::backup::{self, Description};
-use stor_catalogue::{Catalogue, cluster, recovery};
+use stor_catalogue::{Catalogue, cluster, recovery, secrets};
+use stor_pki::CertificateAuthority;
 use thiserror::Error;
 use uuid::Uuid;
 
@@ -16,6 +18,9 @@ use crate::cluster::{Cluster, ClusterError, now};
 /// Name prefix of temporary backup files in the controller's directory. Files left by a crash are removed at
 /// the next start.
 const TEMP_FILE_PREFIX: &str = "backup-";
+
+/// The description of a backup names at most this many objects with secrets.
+const MAX_LISTED_SECRETS: usize = 200;
 
 /// A backup in the format of [`stor_api::backup`].
 #[derive(Debug)]
@@ -89,6 +94,10 @@ async fn create_at(
     let raft = &cluster.raft;
     let unusable = |error: &dyn std::fmt::Display| BackupError::Copy(error.to_string());
     raft.backup(temp_path).await.map_err(ClusterError::from)?;
+    let authority = cluster.credentials.authority();
+    let sealed = seal_secrets(temp_path, &authority)
+        .await
+        .map_err(ClusterError::from)?;
     let origin = stor_raft::examine::<Catalogue>(temp_path)
         .await
         .map_err(|error| unusable(&error))?;
@@ -108,6 +117,8 @@ async fn create_at(
         controller: raft.me().name.clone(),
         complete,
         controllers,
+        sealed,
+        sealed_by: Some(authority.pin().to_string()),
     };
     let temp_path = temp_path.to_owned();
     let finished = tokio::task::spawn_blocking(move || {
@@ -123,8 +134,52 @@ async fn create_at(
         .map_err(|error| unusable(&error))
 }
 
+/// Opens a copy of the catalogue that nothing else uses.
+async fn open_copy(path: &Path) -> Result<SqliteConnection, sqlx::Error> {
+    let options = SqliteConnectOptions::new().filename(path);
+    options.journal_mode(SqliteJournalMode::Off).connect().await
+}
+
+/// Encrypts the secrets in a copy of the catalogue. Returns what a restore without the CA's key would lack.
+async fn seal_secrets(path: &Path, authority: &CertificateAuthority) -> Result<Vec<String>, sqlx::Error> {
+    let mut conn = open_copy(path).await?;
+    let mut withheld = secrets::withhold(&mut conn).await?;
+    let sealed = serde_json::to_vec(&withheld)
+        .ok()
+        .and_then(|json| authority.seal(json));
+    let sealed = sealed.ok_or_else(|| io::Error::other("cannot encrypt the secrets"))?;
+    secrets::store_sealed(&mut conn, sealed).await?;
+    // The old text is still in the free space of its pages. A plain `VACUUM` would need a directory for temporary files.
+    let clean = path.with_extension("clean");
+    let target = clean.to_string_lossy().into_owned();
+    let copied = sqlx::query("VACUUM INTO ?").bind(target).execute(&mut conn).await;
+    let replaced = copied
+        .and(conn.close().await)
+        .and_then(|()| Ok(std::fs::rename(&clean, path)?));
+    discard(&clean);
+    replaced?;
+    withheld.losses.truncate(MAX_LISTED_SECRETS);
+    Ok(withheld.losses)
+}
+
+/// Decrypts the secrets in the database of a backup. Returns `false` if `authority` has not encrypted them.
+pub async fn unseal_secrets(path: &Path, authority: &CertificateAuthority) -> Result<bool, sqlx::Error> {
+    let mut conn = open_copy(path).await?;
+    let mut is_complete = true;
+    if let Some(sealed) = secrets::take_sealed(&mut conn).await? {
+        let withheld = authority.unseal(sealed).map(|json| serde_json::from_slice(&json));
+        let withheld = withheld
+            .transpose()
+            .map_err(|_| io::Error::other("cannot parse the secrets"))?;
+        is_complete = withheld.is_some();
+        secrets::put_back(&mut conn, withheld).await?;
+    }
+    conn.close().await?;
+    Ok(is_complete)
+}
+
 async fn identify(path: &Path) -> Result<Option<(Uuid, recovery::Timeline)>, sqlx::Error> {
-    let options = sqlx::sqlite::SqliteConnectOptions::new()
+    let options = SqliteConnectOptions::new()
         .filename(path)
         .read_only(true)
         .immutable(true);
@@ -132,7 +187,7 @@ async fn identify(path: &Path) -> Result<Option<(Uuid, recovery::Timeline)>, sql
     let found = cluster::cluster_id(&mut conn)
         .await?
         .zip(recovery::timeline(&mut conn).await?);
-    sqlx::Connection::close(conn).await?;
+    conn.close().await?;
     Ok(found)
 }
 

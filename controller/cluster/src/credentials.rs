@@ -44,6 +44,14 @@ pub enum IdentityError {
     /// A file that holds a secret could not be read or written.
     #[error(transparent)]
     File(#[from] SecretFileError),
+    /// The CA file is not text.
+    #[error("{}: {source}", path.display())]
+    Encoding {
+        /// The file.
+        path: PathBuf,
+        /// The underlying error.
+        source: std::io::Error,
+    },
     /// The CA could not be parsed or generated.
     #[error("{}: {source}", path.display())]
     Authority {
@@ -225,11 +233,13 @@ fn load_ca(path: &Path) -> Result<Option<CertificateAuthority>, IdentityError> {
     let Some(pem) = stor_pki::read_secret(path)? else {
         return Ok(None);
     };
-    let authority = CertificateAuthority::from_pem(&stor_input::text::decode(&pem)).map_err(|source| {
-        IdentityError::Authority {
-            path: path.to_owned(),
-            source,
-        }
+    let pem = stor_input::text::decode(&pem).map_err(|source| IdentityError::Encoding {
+        path: path.to_owned(),
+        source,
+    })?;
+    let authority = CertificateAuthority::from_pem(&pem).map_err(|source| IdentityError::Authority {
+        path: path.to_owned(),
+        source,
     })?;
     Ok(Some(authority))
 }
@@ -239,12 +249,12 @@ pub fn ensure_ca(dir: &Path) -> Result<(), IdentityError> {
     if load_ca(&dir.join(CA_FILE))?.is_some() {
         return Ok(());
     }
-    create_ca(dir, None)
+    create_ca(dir, None).map(drop)
 }
 
 /// Creates the CA on a restored controller. If `from` is given, imports the CA from that copy of another
 /// controller's `authority.pem` instead.
-pub fn create_ca(dir: &Path, from: Option<&Path>) -> Result<(), IdentityError> {
+pub fn create_ca(dir: &Path, from: Option<&Path>) -> Result<CertificateAuthority, IdentityError> {
     let path = dir.join(CA_FILE);
     let ca = match from {
         Some(from) => load_ca(from)?.ok_or_else(|| IdentityError::Missing {
@@ -255,7 +265,8 @@ pub fn create_ca(dir: &Path, from: Option<&Path>) -> Result<(), IdentityError> {
             source,
         })?,
     };
-    Ok(stor_pki::write_secret(&path, ca.to_pem().as_bytes())?)
+    stor_pki::write_secret(&path, ca.to_pem().as_bytes())?;
+    Ok(ca)
 }
 
 /// Enrolls an additional controller: uses a join token to obtain a certificate and the CA from the cluster at

@@ -19,6 +19,7 @@ mod samples;
 pub mod security;
 pub mod session;
 pub mod state_space;
+pub mod target_input;
 #[cfg(test)]
 mod tests;
 pub mod upgrade;

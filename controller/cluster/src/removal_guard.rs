@@ -2,7 +2,7 @@
 //!
 //! The catalogue and the nodes' reports say what was true some seconds ago. The guard therefore has the nodes look at
 //! their storage now. A copy counts only if its node names it, so silence, a timeout and an incomplete answer all
-//! keep the data. A satellite that is too old to be asked is judged by its last report.
+//! keep the data.
 //!
 //! Non-goal: finding wrong bytes, which takes a scrub. What is already known counts, as a
 //! [verdict](stor_decisions::verdict).
@@ -18,8 +18,7 @@ use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::snapshot::{Judged, judge};
 use stor_decisions::verdict::{self, Defect, Objection, Verdict};
-use stor_proto::Features;
-use stor_proto::satellite::{ProbeRequest, ProbeResponse, ReplicaState, SnapshotReplicaState};
+use stor_proto::satellite::{ProbeRequest, ProbeResponse};
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::{ReplicaEntry, SyncState};
 use tokio::sync::MutexGuard;
@@ -52,8 +51,7 @@ pub fn about_snapshot(snapshot: &Snapshot) -> Vec<Question> {
 /// What the nodes have just confirmed.
 #[derive(Debug)]
 pub struct Evidence {
-    /// `None` stands for a connected satellite that cannot be asked.
-    answers: BTreeMap<Question, Option<ProbeResponse>>,
+    answers: BTreeMap<Question, ProbeResponse>,
     observed: Observations,
 }
 
@@ -74,16 +72,13 @@ impl Evidence {
             while cluster.observed.snapshot().last(&node).is_none() && !cluster.grace_period_over() {
                 tokio::time::sleep(REPORT_POLL_INTERVAL).await;
             }
-            let features = cluster.observed.snapshot().node(&node)?.features;
-            if !features.contains(Features::REPLICA_PROBE) {
-                return cluster.sessions.is_open(&node).then_some(((node, volume), None));
-            }
+            cluster.observed.snapshot().node(&node)?;
             let probe = ProbeRequest {
                 id: 0,
                 volume_id: volume.to_string(),
             };
             let answer = cluster.sessions.request(&node, probe).await.ok()?;
-            Some(((node, volume), Some(answer)))
+            Some(((node, volume), answer))
         };
         let distinct = BTreeSet::from_iter(questions).into_iter();
         let answers =
@@ -101,7 +96,7 @@ impl Evidence {
 
     /// Whether the node has answered without confirming the replica.
     pub(crate) fn denies(&self, node: &str, volume: VolumeId, id: ReplicaId) -> bool {
-        matches!(self.answers.get(&(node.to_owned(), volume)), Some(Some(answer)) if !answer.replicas.contains(&id.0))
+        matches!(self.answers.get(&(node.to_owned(), volume)), Some(answer) if !answer.replicas.contains(&id.0))
     }
 
     /// Whether a replica can be read, in sync or not.
@@ -109,15 +104,9 @@ impl Evidence {
         let Some(member) = volume.row.replicas.get(&id) else {
             return false;
         };
-        let is_confirmed = match self.answers.get(&(member.node.clone(), volume.row.volume)) {
-            Some(Some(answer)) => answer.replicas.contains(&id.0),
-            Some(None) => {
-                let report = self.observed.replica(&member.node, volume.row.volume, id);
-                report.is_some_and(|report| report.state() == ReplicaState::Ready)
-            }
-            None => false,
-        };
-        is_confirmed && !is_unusable(volume, id, &self.observed)
+        let answer = self.answers.get(&(member.node.clone(), volume.row.volume));
+        answer.is_some_and(|answer| answer.replicas.contains(&id.0))
+            && !is_unusable(volume, id, &self.observed)
     }
 
     /// The replicas that have every write, can be read, and are not about to be removed, each with its verdict.
@@ -156,24 +145,11 @@ impl Evidence {
     /// The replicas of a snapshot that can be read.
     fn usable_copies<'a>(&'a self, snapshot: &'a Snapshot, volume: Option<&Volume>) -> Vec<Judged<'a>> {
         let (name, mut all) = (snapshot.id.to_string(), judge(snapshot, volume, &self.observed));
-        all.retain(
-            |Judged {
-                 id, copy, is_online, ..
-             }| {
-                let is_confirmed = match self.answers.get(&(copy.node.clone(), snapshot.volume)) {
-                    Some(Some(answer)) => answer
-                        .snapshots
-                        .iter()
-                        .any(|key| key.snapshot_id == name && key.replica == id.0),
-                    Some(None) => {
-                        let report = self.observed.snapshot_replica(&copy.node, snapshot.id, *id);
-                        report.is_some_and(|report| report.state() == SnapshotReplicaState::Present)
-                    }
-                    None => false,
-                };
-                is_confirmed && *is_online
-            },
-        );
+        all.retain(|one| {
+            let answer = self.answers.get(&(one.copy.node.clone(), snapshot.volume));
+            let mut found = answer.iter().flat_map(|answer| &answer.snapshots);
+            one.is_online && found.any(|key| key.snapshot_id == name && key.replica == one.id.0)
+        });
         all
     }
 

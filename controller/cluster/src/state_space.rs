@@ -22,8 +22,7 @@ pub async fn run(cluster: Arc<Cluster>) {
     while leadership.wait_for(|view| view.is_self).await.is_ok() {
         let members = cluster.raft.members();
         let responses = join_all(members.iter().map(|member| fetch_space(&cluster, member))).await;
-        // An offline controller has its own health check. A controller of release 0.1.0 does not support this
-        // request.
+        // An offline controller has its own health check.
         let directories: BTreeMap<_, _> = members
             .iter()
             .zip(responses)

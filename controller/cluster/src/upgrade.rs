@@ -19,8 +19,6 @@ use crate::cluster::{Cluster, ClusterError};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A controller that does not respond within this time is treated as offline.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The only release whose controllers do not report their version.
-const FIRST_RELEASE: &str = "0.1.0";
 
 /// Runs until the Raft node stops. Acts only while this controller is the leader.
 pub async fn run(cluster: Arc<Cluster>) {
@@ -83,11 +81,7 @@ async fn software(cluster: &Cluster, member: &MemberInfo) -> Option<ControllerSo
     });
     let LevelReply { newest, version } = response.ok()?.into_inner();
     Some(ControllerSoftware {
-        version: if version.is_empty() {
-            FIRST_RELEASE.to_owned()
-        } else {
-            version
-        },
+        version,
         feature_version: newest,
     })
 }

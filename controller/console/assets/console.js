@@ -14,6 +14,8 @@ const ESSENTIAL_COLUMN = /^(Name|Node|State|Reason|Differences|Use$)/;
 let latestRequest = 0;
 let lastRefresh = new Date();
 let typingTimer = 0;
+/** How long a form waits before it asks again for a preview that did not arrive. */
+const PREVIEW_RETRY_MS = 2000;
 /** Counts the changes of an action's form, so that only the preview of the last one enables its button. */
 let edits = 0;
 let isSubmitting = false;
@@ -239,14 +241,16 @@ async function applyInput(form) {
     const body = values(form);
     body.set("intent", "preview");
     const result = await load(form.action, { method: "POST", body }).catch(() => undefined);
-    if (result?.page.getElementById("preview")) {
+    const hasPreview = Boolean(result?.page.getElementById("preview"));
+    if (result && hasPreview) {
       update("preview", result.page);
       update("confirmation", result.page);
     } else if (result !== null) {
       document.getElementById("preview")?.replaceChildren("No preview: the cluster cannot be reached.");
     }
-    // Without a new preview, the form stays bound to the old one, and the controller compares them.
-    if (edit === edits) showOutdated(false);
+    if (edit !== edits) return;
+    showOutdated(!hasPreview);
+    if (!hasPreview) setTimeout(() => edit === edits && applyInput(form), PREVIEW_RETRY_MS);
   }
 }
 

@@ -69,7 +69,7 @@ async function detachAndDelete(page) {
   await sees(page, ".pager", "1–2 of 2");
   assert.equal(shell("storctl volume list -o name"), "a.mine\nb.theirs");
   await page.getByRole("link", { name: "Audit log" }).click();
-  await sees(page, "tr", /127\.0\.0\.1\s*delete-volume db1\s*done/);
+  await sees(page, "tr", /127\.0\.0\.1\s*trash-volume db1\s*done/);
 }
 
 await withBrowser(async (open) => {

@@ -60,7 +60,7 @@ async function protect(page) {
 /** Demotes, drills, promotes and deletes `shop`. A standby with its volume ID then takes over, as another cluster's would. */
 async function mirror(page) {
   await page.goto("/ui/mirrors");
-  await act(page, "Demote", { "Group or schedule": "offsite" });
+  await act(page, "Demote", { "Group or schedule": "offsite", "To confirm": "yes" });
   await sees(page, "main", "no other cluster reports a standby");
   await follow(page, "Done");
   await sees(page, "tr", /shop\s*standby.*ago/s);

@@ -42,17 +42,11 @@ pub(crate) async fn submit(State(console): State<Console>, parts: Parts, Form(fo
 async fn with_token(console: &Console, parts: &Parts, token: &str, next: &str) -> Response {
     let opening = async {
         let api = verify(console, parts, token).await?;
-        match api.send(calls::open_console_session()).await {
-            // The catalogue stores no sessions until every controller is upgraded.
-            Err(problem) if problem.status == 404 || problem.needs_upgrade() => {
-                Ok(Some(api.token().to_owned()))
-            }
-            other => other.map(|login| login.secret),
-        }
+        api.send(calls::open_console_session()).await
     };
     match opening.await {
-        Ok(secret) => (
-            Cookie::SESSION.set(secret.as_deref(), parts),
+        Ok(login) => (
+            Cookie::SESSION.set(login.secret.as_deref(), parts),
             Redirect::to(destination(next)),
         )
             .into_response(),
@@ -112,9 +106,12 @@ async fn step(
     verifier: &str,
     response: Option<&str>,
 ) -> api::Result<Login> {
-    let mut request = LoginRequest::default();
-    (request.verifier, request.response) = (verifier.to_owned(), response.map(str::to_owned));
-    (request.redirect_uri, request.console) = (format!("{}/callback", login_url(parts)), true);
+    let request = LoginRequest {
+        verifier: verifier.to_owned(),
+        response: response.map(str::to_owned),
+        redirect_uri: format!("{}/callback", login_url(parts)),
+        console: true,
+    };
     client(console, parts, "").send(calls::log_in(&request)).await
 }
 

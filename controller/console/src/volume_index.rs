@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use stor_api::kubernetes;
-use stor_api::objects::{ReplicaState, ScrubState, Volume, VolumeDetails, VolumeState};
+use stor_api::objects::{ReplicaState, ScrubState, Volume, VolumeState};
 use stor_host::lock;
 
 use crate::api::{self, Api};
@@ -61,9 +61,8 @@ pub(crate) fn claim(volume: &Volume) -> String {
     }
 }
 
-impl From<VolumeDetails> for Summary {
-    fn from(details: VolumeDetails) -> Self {
-        let volume = details.volume;
+impl From<Volume> for Summary {
+    fn from(volume: Volume) -> Self {
         let claim = claim(&volume);
         let mut search_text = format!("{} {} {claim}", volume.name, volume.id);
         search_text.extend(
@@ -107,10 +106,10 @@ impl From<VolumeDetails> for Summary {
             class: volume.class.unwrap_or_default(),
             tenant: volume.tenant.unwrap_or_default(),
             created: volume.created,
-            last_backup: details.last_backup.and_then(|backup| backup.created.parse().ok()),
-            schedules: details.schedules,
-            is_standby: details.standby,
-            is_protected: details.protected,
+            last_backup: volume.last_backup.and_then(|backup| backup.created.parse().ok()),
+            schedules: volume.schedules,
+            is_standby: volume.standby,
+            is_protected: volume.protected,
             search_text,
             work: resync
                 .map(|percent| ("Resync", percent))
@@ -142,7 +141,7 @@ impl Slot {
     async fn load(&self, api: &Api) -> api::Result<Arc<[Summary]>> {
         let started = Instant::now();
         let volumes = api
-            .list_as::<VolumeDetails, Summary>("/volumes")
+            .list_as::<Volume, Summary>("/volumes")
             .await
             .map(Arc::<[Summary]>::from);
         let loaded = volumes.as_ref().ok().map(|volumes| Loaded {

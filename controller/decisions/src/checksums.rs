@@ -20,9 +20,7 @@ pub fn of_replica(volume: &Volume, id: ReplicaId, observed: &Observations) -> Op
     let report = observed
         .replica(node, volume.row.volume, id)
         .filter(|report| report.state() == ReplicaState::Ready)?;
-    report
-        .checksums
-        .or_else(|| observed.lacks_checksums(node).then(ReplicaChecksums::default))
+    report.checksums
 }
 
 /// The volume's engine, if it is serving and its report is current.
@@ -60,9 +58,6 @@ pub fn phase(volume: &Volume, observed: &Observations) -> Option<ChecksumPhase> 
 pub fn confirmation_obstacle(volume: &Volume, observed: &Observations) -> Option<String> {
     for (id, member) in &volume.row.replicas {
         let node = &member.node;
-        if observed.lacks_checksums(node) {
-            return Some(format!("the satellite on node {node} is too old; upgrade it"));
-        }
         if member.state != SyncState::InSync || of_replica(volume, *id, observed).is_none() {
             return Some(format!("the replica on node {node} is offline or out of sync"));
         }
@@ -81,23 +76,12 @@ pub fn confirmation_obstacle(volume: &Volume, observed: &Observations) -> Option
             member.node
         ));
     }
-    outdated_engine(volume, observed)
-        .or_else(|| Some(format!("its replicas {}", volume.describe_mismatches()?)))
-}
-
-/// Describes the volume's engine if it is too old to confirm or accept anything, with the remedy.
-pub fn outdated_engine(volume: &Volume, observed: &Observations) -> Option<String> {
-    serving_engine(volume, observed).filter(|engine| !engine.supports_checksums)?;
-    let node = volume.row.owner.as_ref()?;
-    Some(format!(
-        "the engine on node {node} is too old; upgrade the node, then run: storctl engine upgrade"
-    ))
+    Some(format!("its replicas {}", volume.describe_mismatches()?))
 }
 
 /// The lost sectors that the volume's engine lists. The list is limited here, because a tenant may control the node.
 pub fn engine_list<'a>(volume: &Volume, observed: &'a Observations) -> Option<&'a [u64]> {
-    let engine = serving_engine(volume, observed)
-        .filter(|engine| engine.supports_checksums && volume.has_checksums())?;
+    let engine = serving_engine(volume, observed).filter(|_| volume.has_checksums())?;
     Some(
         engine
             .lost_offsets
@@ -115,19 +99,14 @@ pub fn damage(volume: &Volume, observed: &Observations) -> Damage {
     damage
 }
 
-/// The state to record for a snapshot replica. `check` is its present record. A satellite that `can_check` ends every
+/// The state to record for a snapshot replica. `check` is its present record. A satellite ends every
 /// check, also of a snapshot replica without a table.
 #[expect(clippy::disallowed_fields, reason = "it is recorded for the verdicts")]
-pub fn snapshot_state(
-    check: Option<&SnapshotCheck>,
-    report: &SnapshotReplicaStatus,
-    can_check: bool,
-) -> CheckState {
+pub fn snapshot_state(check: Option<&SnapshotCheck>, report: &SnapshotReplicaStatus) -> CheckState {
     let mut state = check.map(|check| check.state.clone()).unwrap_or_default();
     let is_present = report.state() == SnapshotReplicaState::Present;
     let is_verified = is_present && check.is_some_and(|check| report.verified_run == check.run);
-    let is_unverifiable = is_present && !can_check || report.state() == SnapshotReplicaState::Failed;
-    state.pending = !is_verified && !is_unverifiable;
+    state.pending = !is_verified && report.state() != SnapshotReplicaState::Failed;
     // A node that has restarted reports no damage until it has read the snapshot replica again.
     if is_verified || report.damaged_sectors > 0 {
         state.damaged = report.damaged_sectors;

@@ -5,7 +5,6 @@ use stor_api::name::TransportKind;
 use stor_api::objects::SnapshotFreeze;
 use stor_catalogue::snapshot::{FreezePhase, Snapshot, SnapshotPhase};
 use stor_catalogue::volume::Volume;
-use stor_proto::Features;
 use stor_proto::satellite::{Freeze, FreezeProgress, FreezeStep};
 use stor_replication::ids::SnapshotId;
 
@@ -31,22 +30,6 @@ pub fn request(snapshot: &Snapshot, volume: &Volume, node: &str) -> Option<Freez
     nodes(volume).any(|one| one == node).then(|| Freeze {
         snapshot_id: snapshot.id.to_string(),
         step: step.into(),
-    })
-}
-
-/// Fails with the reason if a satellite would ignore a request to freeze the volume.
-pub fn check_support(volume: &Volume, observed: &Observations) -> Result<(), String> {
-    let is_old = |node: &&str| {
-        observed
-            .node(node)
-            .is_some_and(|one| !one.features.contains(Features::FREEZE))
-    };
-    nodes(volume).find(is_old).map_or(Ok(()), |node| {
-        Err(format!(
-            "the satellite of node {node} is too old to freeze volume {}; upgrade it, or take the snapshot \
-             without a freeze",
-            volume.name
-        ))
     })
 }
 
@@ -91,7 +74,6 @@ fn next_phase(
     let Some(volume) = volumes.iter().find(|one| one.row.volume == snapshot.volume) else {
         return Ok(None);
     };
-    check_support(volume, observed)?;
     let (id, name) = (snapshot.id.to_string(), &volume.name);
     let mut progress = Vec::new();
     for node in nodes(volume) {

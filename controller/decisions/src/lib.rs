@@ -8,6 +8,7 @@
 
 pub mod checksums;
 pub mod drbd_device;
+pub mod expendable;
 pub mod freeze;
 pub mod mirror;
 pub mod observed;

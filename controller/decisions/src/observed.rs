@@ -19,9 +19,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use stor_catalogue::recovery::is_newer_view;
-use stor_catalogue::remote::StoredRemoteSpec;
 use stor_host::lock;
-use stor_proto::Features;
+use stor_host::release::TooOld;
 use stor_proto::satellite::{
     BackupJobStatus, EngineState, EngineStatus, ReplicaStatus, SnapshotReplicaStatus, StateDirectory,
 };
@@ -85,6 +84,8 @@ pub struct Observations {
     pub controller_directories: Arc<BTreeMap<String, StateDirectory>>,
     /// The software of each controller that has responded.
     pub controller_software: Arc<BTreeMap<String, ControllerSoftware>>,
+    /// The nodes whose satellite was last refused for its release.
+    pub refused: Arc<BTreeMap<String, TooOld>>,
     /// The recent failures of each task of the leader.
     pub task_failures: Arc<BTreeMap<&'static str, TaskFailures>>,
 }
@@ -109,6 +110,7 @@ impl Observations {
             last_gateways: Arc::default(),
             controller_directories: Arc::default(),
             controller_software: Arc::default(),
+            refused: Arc::default(),
             task_failures: Arc::default(),
         }
     }
@@ -159,25 +161,6 @@ impl Observations {
         self.nodes.get(node).map(Arc::as_ref)
     }
 
-    /// Whether a node is online and can run backup jobs.
-    pub fn runs_backups(&self, node: &str) -> bool {
-        self.node(node)
-            .is_some_and(|report| report.features.contains(Features::BACKUPS))
-    }
-
-    /// Whether the node runs backups and honours all settings of `remote`. An older one would bypass a proxy.
-    pub fn can_access(&self, node: &str, remote: &StoredRemoteSpec) -> bool {
-        let honours =
-            |report: &NodeReport| !remote.has_routing() || report.features.contains(Features::MIRRORS);
-        self.runs_backups(node) && self.node(node).is_some_and(honours)
-    }
-
-    /// Whether the node's satellite is known to be too old for checksums.
-    pub fn lacks_checksums(&self, node: &str) -> bool {
-        self.last(node)
-            .is_some_and(|report| !report.features.contains(Features::CHECKSUMS))
-    }
-
     /// What the online nodes report about a backup job, each with its name.
     pub fn backup_job(&self, id: Uuid) -> impl Iterator<Item = (&String, &BackupJobStatus)> {
         self.nodes
@@ -217,16 +200,10 @@ impl Observations {
     pub fn is_detach_in_transit(&self, node: &str, volume: VolumeId) -> bool {
         let engine = self.last(node).and_then(|report| report.engines.get(&volume));
         let requested = self.withdrawals.get(&(volume, node.to_owned()));
-        // An older satellite reports no revision.
+        // A node that no longer wants the engine reports no revision.
         engine
             .zip(requested)
             .is_some_and(|(engine, requested)| (1..*requested).contains(&engine.desired_revision))
-    }
-
-    /// Whether a pending detach is completed without its node. A device that was in use may still be, because its
-    /// engine outlives the satellite, so only a user may force that detach.
-    pub fn is_detach_abandoned(&self, node: &str, volume: VolumeId, leader_uptime: Duration) -> bool {
-        self.is_lost(node, leader_uptime) && !self.is_detach_blocked(node, volume)
     }
 
     /// The report for a replica, if its node is online.
@@ -304,6 +281,7 @@ pub struct Observed {
     last_gateways: watch::Sender<Arc<LastGateways>>,
     controller_directories: watch::Sender<Arc<BTreeMap<String, StateDirectory>>>,
     controller_software: watch::Sender<Arc<BTreeMap<String, ControllerSoftware>>>,
+    refused: watch::Sender<Arc<BTreeMap<String, TooOld>>>,
     task_failures: watch::Sender<Arc<BTreeMap<&'static str, TaskFailures>>>,
 }
 
@@ -320,6 +298,7 @@ impl Default for Observed {
             last_gateways: watch::Sender::default(),
             controller_directories: watch::Sender::default(),
             controller_software: watch::Sender::default(),
+            refused: watch::Sender::default(),
             task_failures: watch::Sender::default(),
         }
     }
@@ -363,6 +342,7 @@ impl Observed {
     pub fn clear(&self) {
         *self.lock() = Reports::default();
         self.duplicates.clear();
+        self.refused.send_replace(Arc::default());
         self.set_overdue(Overdue::default());
         self.set_locality_obstacles(LocalityObstacles::new());
         self.set_last_gateways(LastGateways::new());
@@ -393,6 +373,16 @@ impl Observed {
         self.controller_software.send_replace(Arc::new(software));
     }
 
+    /// Records whether the satellite of a registered node was refused for its release.
+    pub fn set_refusal(&self, node: &str, refusal: Option<TooOld>) {
+        self.refused.send_modify(|all| {
+            match refusal {
+                Some(refusal) => Arc::make_mut(all).insert(node.to_owned(), refusal),
+                None => Arc::make_mut(all).remove(node),
+            };
+        });
+    }
+
     /// Stores the recent failures of a task of the leader.
     pub fn set_task_failures(&self, task: &'static str, failures: TaskFailures) {
         self.task_failures.send_modify(|all| {
@@ -404,6 +394,7 @@ impl Observed {
     pub fn forget(&self, node: &str) {
         Arc::make_mut(&mut self.lock()).remove(node);
         self.duplicates.forget(node);
+        self.set_refusal(node, None);
     }
 
     /// Takes a snapshot of the current reports.
@@ -422,6 +413,7 @@ impl Observed {
         observations.overdue = Arc::clone(&self.overdue.borrow());
         observations.locality_obstacles = Arc::clone(&self.locality_obstacles.borrow());
         observations.last_gateways = Arc::clone(&self.last_gateways.borrow());
+        observations.refused = Arc::clone(&self.refused.borrow());
         observations.controller_directories = Arc::clone(&self.controller_directories.borrow());
         observations.controller_software = Arc::clone(&self.controller_software.borrow());
         observations.task_failures = Arc::clone(&self.task_failures.borrow());

@@ -3,6 +3,8 @@
 //! A node is offline without its satellite, but its engines and guests may keep running. The in-sync replicas hear
 //! from the primary's engine, and that engine hears from the secondaries.
 
+use std::time::Duration;
+
 use stor_catalogue::volume::Volume;
 use stor_proto::satellite::{DeviceUse, EngineActivity};
 
@@ -38,6 +40,26 @@ pub fn of(volume: &Volume, node: &str, observed: &Observations) -> Option<Offlin
         EngineActivity::Writing if is_primary => OfflineUse::Writing,
         EngineActivity::Running | EngineActivity::Writing => OfflineUse::Running,
     })
+}
+
+/// Whether the device on an offline node may still be in use. Its engine outlives the satellite, so only a user may
+/// force its detach.
+pub fn may_be_in_use(volume: &Volume, node: &str, observed: &Observations) -> bool {
+    observed.is_detach_blocked(node, volume.row.volume)
+        || matches!(
+            of(volume, node, observed),
+            Some(OfflineUse::Running | OfflineUse::Writing)
+        )
+}
+
+/// Whether a pending detach is completed without its node. `leader_uptime` is how long this controller has led.
+pub fn is_detach_abandoned(
+    volume: &Volume,
+    node: &str,
+    observed: &Observations,
+    leader_uptime: Duration,
+) -> bool {
+    observed.is_lost(node, leader_uptime) && !may_be_in_use(volume, node, observed)
 }
 
 /// The most that any online, in-sync replica has lately received from an engine.

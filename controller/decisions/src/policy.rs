@@ -44,6 +44,8 @@ pub struct Timeouts {
     pub webhook_delay: Duration,
     /// Time between two reads of a remote for a mirror. A failed step is retried after three times as long.
     pub mirror_poll: Duration,
+    /// How long the trash keeps what has no `keep-deleted` setting. It covers a week of absence.
+    pub default_trash: Duration,
 }
 
 impl Default for Timeouts {
@@ -55,13 +57,14 @@ impl Default for Timeouts {
             locality_delay: Duration::from_mins(5),
             webhook_delay: Duration::from_secs(30),
             mirror_poll: Duration::from_secs(10),
+            default_trash: Duration::from_hours(7 * 24),
         }
     }
 }
 
 impl Timeouts {
     /// The defaults with the overrides in `text`: `NAME=SECONDS`, separated by commas. Returns `None` for an
-    /// unknown name, or a value that is not a number from 1 to 65,535.
+    /// unknown name, or a value that is not a number from 1 to 65,535. Only the trash may have no time.
     pub fn parse(text: &str) -> Option<Self> {
         let mut timeouts = Self::default();
         for entry in text.split(',') {
@@ -73,6 +76,11 @@ impl Timeouts {
                 "locality-delay" => &mut timeouts.locality_delay,
                 "webhook-delay" => &mut timeouts.webhook_delay,
                 "mirror-poll" => &mut timeouts.mirror_poll,
+                "default-trash" if seconds == "0" => {
+                    timeouts.default_trash = Duration::ZERO;
+                    continue;
+                }
+                "default-trash" => &mut timeouts.default_trash,
                 _ => return None,
             };
             *timeout = Duration::from_secs(seconds.parse::<NonZeroU16>().ok()?.get().into());

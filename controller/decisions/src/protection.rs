@@ -28,14 +28,15 @@ pub fn volumes(names: &[String]) -> String {
 }
 
 /// How long the trash would keep a volume with these properties, whose class keeps it for `of_class` seconds.
-pub fn keep_seconds(properties: &BTreeMap<String, String>, of_class: Option<u64>) -> u64 {
+/// `None` if nobody has set a time, so that the default trash applies.
+pub fn keep_seconds(properties: &BTreeMap<String, String>, of_class: Option<u64>) -> Option<u64> {
     // Earlier releases stored `1M` for a minute.
     let own = properties.get(KEEP_DELETED_PROPERTY);
     let own = own.and_then(|text| duration::keep_deleted(&text.to_ascii_lowercase()).ok());
-    own.or(of_class).unwrap_or(0)
+    own.or(of_class)
 }
 
-fn time_in_trash(holder: &Holder, rules: &Rules) -> u64 {
+fn time_in_trash(holder: &Holder, rules: &Rules) -> Option<u64> {
     let of_class = holder
         .class
         .as_ref()
@@ -116,8 +117,11 @@ pub fn losses(
             time_in_trash(old, &before.rules),
             time_in_trash(new, &after.rules),
         );
-        if times.1 < times.0 {
-            trash.entry(times).or_default().push(old.name.clone());
+        if let Some(old_time) = times.0.filter(|time| times.1.unwrap_or(0) < *time) {
+            trash
+                .entry((old_time, times.1))
+                .or_default()
+                .push(old.name.clone());
         }
         if old.is_mirrored && !new.is_mirrored {
             unmirrored.push(old.name.clone());
@@ -135,11 +139,16 @@ pub fn losses(
     }
     for ((old, new), names) in trash {
         found.push(ReducesBackups.because(match new {
-            0 => format!(
+            None => format!(
+                "The trash will no longer guarantee {} for {}, and give way when a pool needs the space.",
+                duration::exact(old),
+                volumes(&names)
+            ),
+            Some(0) => format!(
                 "The trash will no longer keep {} after a deletion.",
                 volumes(&names)
             ),
-            _ => format!(
+            Some(new) => format!(
                 "The trash will keep {} for only {} instead of {}.",
                 volumes(&names),
                 duration::exact(new),
@@ -250,10 +259,10 @@ pub fn of_successor(
     let mut lacks: Vec<_> = stopped
         .map(|one| format!("the {} of schedule {}", kept(one), one.name))
         .collect();
-    let time = time_in_trash(&old, rules);
+    let time = time_in_trash(&old, rules).unwrap_or(0);
     let others = [
         (
-            time_in_trash(new, rules) < time,
+            time_in_trash(new, rules).unwrap_or(0) < time,
             format!("{} in the trash", duration::exact(time)),
         ),
         (new.replicas < old.replicas, format!("{} replicas", old.replicas)),

@@ -43,6 +43,8 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         has_import: false,
         rolling_back: false,
         rollback_source: None,
+        overwritten: Vec::new(),
+        expendable: None,
         properties: BTreeMap::new(),
         limits: RateLimits::default(),
         ceiling: RateLimits::default(),

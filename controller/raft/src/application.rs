@@ -3,6 +3,7 @@
 
 use std::fmt::Debug;
 use std::future::Future;
+use std::time::SystemTime;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -33,6 +34,27 @@ pub trait Application: Send + Sync + 'static {
         index: u64,
         command: &Self::Command,
     ) -> impl Future<Output = Result<Self::Reply, sqlx::Error>> + Send;
+
+    /// Whether the database is not known to have reached the apply rules of this release. It may have the schema of
+    /// any release. Such a database is converted, or replaced with another member's, before Raft starts.
+    fn is_outdated(_conn: &mut SqliteConnection) -> impl Future<Output = Result<bool, sqlx::Error>> + Send {
+        async { Ok(false) }
+    }
+
+    /// Whether the entries after this command need apply rules that this release no longer has.
+    fn selects_outdated_rules(_command: &Self::Command) -> bool {
+        false
+    }
+
+    /// Brings a migrated database, which ends at the entry `index`, to the oldest apply rules of this release. The
+    /// other members copy the result, so it may depend on `now`. A database that is not outdated must stay as it is.
+    fn convert(
+        _conn: &mut SqliteConnection,
+        _index: u64,
+        _now: SystemTime,
+    ) -> impl Future<Output = Result<(), sqlx::Error>> + Send {
+        async { Ok(()) }
+    }
 }
 
 /// Builds a migrator from `(version, description, SQL)` steps. Each step runs in a transaction.

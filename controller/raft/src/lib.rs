@@ -21,6 +21,7 @@
 
 mod application;
 mod applied_state;
+mod conversion;
 mod database;
 mod directory;
 mod forward;
@@ -28,6 +29,7 @@ mod log;
 mod membership;
 mod network;
 mod node;
+mod open;
 mod options;
 mod peer;
 mod repair;

@@ -22,14 +22,13 @@ use crate::log::file::{self, LogState};
 use crate::network::channel::Channels;
 use crate::snapshot::{self, read_meta, remove_database_files, transfer};
 use crate::snapshot_file::SnapshotFile;
-use crate::type_config::{LogId, Payload, Snapshot, Vote};
-use crate::write_connection::WriteConnection;
+use crate::type_config::{LogId, Snapshot, Vote};
 use crate::{Application, Node, OpenError};
 
 /// Time that a member gets to check and copy its catalogue.
 const COPY_TIMEOUT: Duration = Duration::from_mins(2);
 
-type Cause = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// The reason why a catalogue was not repaired.
 #[derive(Debug, thiserror::Error)]
@@ -124,7 +123,7 @@ pub async fn repair<A: Application>(
     for address in seeds.iter().chain(&recorded) {
         match fetch::<A>(trust, address, (id, &state), &copy).await {
             Ok(last) => {
-                align_log(log, (id, &state), last)
+                align_log(&mut log, (id, &state), last)
                     .await
                     .map_err(|error| RepairError::Storage(error.into()))?;
                 let kept = install(&directory, &copy, last).map_err(RepairError::Storage)?;
@@ -156,12 +155,11 @@ async fn peer_addresses(
             newest = Some(meta.last_membership.membership().clone());
         }
     }
-    for entry in file::read(log, 0, u64::MAX, u64::MAX).await? {
-        if let Payload::Membership(membership) = entry.payload {
-            newest = Some(membership);
-        }
-    }
-    let newest = newest.unwrap_or_default();
+    let logged = file::last_membership(log).await?;
+    let newest = logged
+        .map(|one| one.membership().clone())
+        .or(newest)
+        .unwrap_or_default();
     let others = newest.nodes().filter(|(other, _)| **other != id);
     Ok(others
         .map(|(_, record)| record.peer.peer_address.clone())
@@ -169,7 +167,7 @@ async fn peer_addresses(
 }
 
 /// Writes a member's catalogue to `copy` and verifies it. Returns its last entry.
-async fn fetch<A: Application>(
+pub(crate) async fn fetch<A: Application>(
     trust: &Trust,
     address: &str,
     (id, log): (u64, &LogState),
@@ -183,7 +181,7 @@ async fn fetch<A: Application>(
     let stream = match tokio::time::timeout(COPY_TIMEOUT, client.copy_catalogue(me.clone())).await? {
         Ok(response) => response.into_inner(),
         Err(status) if status.code() == tonic::Code::Unimplemented => {
-            return Err("it must be upgraded first".into());
+            return Err("it has not finished its upgrade".into());
         }
         Err(status) => return Err(status.message().into()),
     };
@@ -200,25 +198,29 @@ async fn fetch<A: Application>(
 }
 
 /// Makes the log continue from the committed entry `last`, as Raft does when it installs a snapshot.
-async fn align_log(mut log: WriteConnection, (id, state): (u64, &LogState), last: LogId) -> sqlx::Result<()> {
+pub(crate) async fn align_log(
+    log: &mut SqliteConnection,
+    (id, state): (u64, &LogState),
+    last: LogId,
+) -> sqlx::Result<()> {
     // The vote must not be older than the log. This node has not voted in that term, so it breaks no promise.
     if state
         .vote
         .is_none_or(|vote| vote.leader_id.term < last.leader_id.term)
     {
-        file::save_vote(&mut log, &Vote::new(last.leader_id.term, id)).await?;
+        file::save_vote(log, &Vote::new(last.leader_id.term, id)).await?;
     }
-    let own = file::read(&mut log, last.index, last.index.saturating_add(1), 1).await?;
+    let own = file::read(log, last.index, last.index.saturating_add(1), 1).await?;
     if state.purged != Some(last) && own.first().is_none_or(|entry| entry.log_id != last) {
         // An entry that conflicts with a committed one was never committed, nor were those after it.
-        file::truncate(&mut log, last.index).await?;
-        file::purge(&mut log, &last).await?;
+        file::truncate(log, last.index).await?;
+        file::purge(log, &last).await?;
     }
-    log.close().await
+    Ok(())
 }
 
 /// Makes `copy` the catalogue and the snapshot. Returns the directory with their predecessors.
-fn install(directory: &Directory, copy: &Path, last: LogId) -> Result<PathBuf, Cause> {
+pub(crate) fn install(directory: &Directory, copy: &Path, last: LogId) -> Result<PathBuf, Cause> {
     let kept = directory
         .path()
         .join(format!("damaged-{}", UNIX_EPOCH.elapsed()?.as_millis()));

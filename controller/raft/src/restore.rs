@@ -18,7 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use openraft::impls::leader_id_std::LeaderId;
-use sqlx::{Connection, SqliteConnection};
+use sqlx::Connection;
 
 use crate::applied_state::{self, Applied};
 use crate::database::{self, CATALOGUE, DatabaseError};
@@ -173,13 +173,8 @@ async fn reset_raft_state<A: Application>(
     record: MemberRecord,
     last: crate::type_config::LogId,
 ) -> Result<(), RestoreError> {
-    // Use no write-ahead log, so that the result is a single file.
-    let options = database::options(temp_path)
-        .journal_mode(sqlx::sqlite::SqliteJournalMode::Delete)
-        .synchronous(sqlx::sqlite::SqliteSynchronous::Full);
     let sqlite = || database::sqlite(temp_path);
-    let mut conn = SqliteConnection::connect_with(&options).await.map_err(sqlite())?;
-    database::migrate(&mut conn, temp_path, A::migrator()).await?;
+    let mut conn = snapshot::open_migrated(temp_path, A::migrator()).await?;
     applied_state::create(&mut conn).await.map_err(sqlite())?;
     let before = applied_state::load(&mut conn).await.map_err(sqlite())?;
     let id = record.peer.id;

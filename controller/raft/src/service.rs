@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _};
-use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendError, VoteRequest};
 use serde::Serialize;
@@ -76,8 +75,7 @@ impl<A: Application> PeerService<A> {
 
     /// Decodes a vote request and records the contact with the candidate.
     fn decode_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, Status> {
-        let current = self.node.inner.raft.metrics().borrow_watched().vote;
-        let request = decode::<wire::VoteCall>(body)?.into_request(current);
+        let request: VoteRequest<TypeConfig> = decode(body)?;
         self.node.inner.contacts.record(request.vote.leader_id.voted_for);
         Ok(request)
     }
@@ -93,7 +91,7 @@ fn raft_stopped(error: &RaftError<TypeConfig>) -> Status {
 fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
     serde_json::from_slice(body).map_err(|error| Status::invalid_argument(error.to_string()))
 }
-fn reply<T: Serialize>(value: &T) -> Result<Response<proto::RaftReply>, Status> {
+pub(crate) fn reply<T: Serialize>(value: &T) -> Result<Response<proto::RaftReply>, Status> {
     let body = serde_json::to_vec(value).map_err(|error| Status::internal(error.to_string()))?;
     Ok(Response::new(proto::RaftReply { body }))
 }
@@ -308,6 +306,12 @@ pub enum ServeError {
     Server(#[source] tonic::transport::Error),
 }
 
+pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, ServeError> {
+    TcpListener::bind(address)
+        .await
+        .map_err(|source| ServeError::Bind { address, source })
+}
+
 impl<A: Application> Node<A> {
     /// Listens on the node's peer address and serves the other members until [`Node::shutdown`].
     ///
@@ -320,10 +324,7 @@ impl<A: Application> Node<A> {
     /// Binds the address for [`Node::serve_on`], so that a port conflict is detected before anything else
     /// starts.
     pub async fn bind(&self) -> Result<TcpListener, ServeError> {
-        let address = self.inner.options.peer_listen;
-        TcpListener::bind(address)
-            .await
-            .map_err(|source| ServeError::Bind { address, source })
+        bind(self.inner.options.peer_listen).await
     }
 
     /// Like [`Node::serve`], on a socket that is already bound.

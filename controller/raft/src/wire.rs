@@ -3,8 +3,7 @@
 
 use bytes::Bytes;
 use openraft::impls::leader_id_std::LeaderId;
-use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest};
-use serde::{Deserialize, Serialize};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use stor_proto::peer as proto;
 
 use crate::PeerInfo;
@@ -171,34 +170,6 @@ pub(crate) fn decode_append_reply(
     })
 }
 
-/// The JSON of a vote request.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct VoteCall {
-    #[serde(flatten)]
-    request: VoteRequest<TypeConfig>,
-    /// The leader has asked the candidate to take over. Releases up to 0.3.0 send and read only this flag, not the
-    /// vote of that leader.
-    #[serde(default)]
-    leadership_transfer: bool,
-}
-
-impl VoteCall {
-    pub(crate) fn new(request: VoteRequest<TypeConfig>) -> Self {
-        Self {
-            leadership_transfer: request.leadership_transfer_from.is_some(),
-            request,
-        }
-    }
-
-    /// A transfer that names no leader is attributed to the one that the receiver follows, whose vote is `current`.
-    pub(crate) fn into_request(mut self, current: Vote) -> VoteRequest<TypeConfig> {
-        if self.leadership_transfer {
-            self.request.leadership_transfer_from.get_or_insert(current);
-        }
-        self.request
-    }
-}
-
 pub(crate) fn encode_member(peer: &PeerInfo) -> proto::Member {
     proto::Member {
         id: peer.id,
@@ -214,34 +185,5 @@ pub(crate) fn decode_member(member: proto::Member) -> PeerInfo {
         name: member.name,
         peer_address: member.peer_address,
         api_address: member.api_address,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{from_value, json, to_value};
-
-    use super::*;
-
-    #[test]
-    fn leadership_transfer_is_understood_by_and_from_older_releases() {
-        let (leader, other) = (Vote::new_committed(4, 1), Vote::new_committed(3, 3));
-        for is_transfer in [true, false] {
-            let released = json!({
-                "vote": { "leader_id": { "term": 5, "voted_for": 2 }, "committed": false },
-                "last_log_id": { "leader_id": 4, "index": 9 },
-                "leadership_transfer": is_transfer,
-            });
-            let request = from_value::<VoteCall>(released.clone())
-                .unwrap()
-                .into_request(leader);
-            assert_eq!(request.leadership_transfer_from, is_transfer.then_some(leader));
-
-            let mut sent = to_value(VoteCall::new(request.clone())).unwrap();
-            let received = from_value::<VoteCall>(sent.clone()).unwrap();
-            assert_eq!(received.into_request(other), request);
-            sent.as_object_mut().unwrap().remove("leadership_transfer_from");
-            assert_eq!(sent, released);
-        }
     }
 }

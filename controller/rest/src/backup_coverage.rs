@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use stor_api::objects::{LastBackup, VolumeDetails, VolumeState};
+use stor_api::objects::{self, LastBackup, VolumeState};
 use stor_catalogue::class::{self, Class};
 use stor_catalogue::schedule::{self, Schedule};
 use stor_catalogue::volume::Volume;
@@ -57,8 +57,8 @@ impl Coverage {
     }
 
     /// Builds the API object of a volume.
-    pub(crate) fn details(&self, row: &Volume, observed: &Observations) -> VolumeDetails {
-        let mut details = status::volume_details(row, observed);
+    pub(crate) fn details(&self, row: &Volume, observed: &Observations) -> objects::Volume {
+        let mut details = status::volume(row, observed);
         let last = self.backups.get(&row.row.volume).cloned();
         details.last_backup =
             last.map(|last| LastBackup::new(last.remote, last.name, last.created.to_string()));
@@ -83,7 +83,7 @@ impl Coverage {
 
     /// The first planned backup that the volume does not have. Paused schedules count, so that a forgotten pause
     /// raises an alert.
-    pub(crate) fn due(&self, volume: &VolumeDetails) -> Option<Timestamp> {
+    pub(crate) fn due(&self, volume: &objects::Volume) -> Option<Timestamp> {
         let since = last_backup_time(volume).or_else(|| volume.created.parse().ok())?;
         self.schedules
             .iter()
@@ -98,12 +98,12 @@ impl Coverage {
 }
 
 /// Whether the volume has data of its own. That of a standby comes from backups.
-pub(crate) fn needs_backups(volume: &VolumeDetails) -> bool {
+pub(crate) fn needs_backups(volume: &objects::Volume) -> bool {
     !volume.standby && !volume.retired && volume.state != VolumeState::Deleting
 }
 
 /// The time of the last backup's data, unless that is in the future and therefore unknown.
-pub(crate) fn last_backup_time(volume: &VolumeDetails) -> Option<Timestamp> {
+pub(crate) fn last_backup_time(volume: &objects::Volume) -> Option<Timestamp> {
     let time = volume.last_backup.as_ref()?.created.parse().ok()?;
     stor_input::duration::age(time, Timestamp::now()).map(|_| time)
 }

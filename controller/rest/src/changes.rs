@@ -9,8 +9,9 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use stor_api::objects::{CONFIRMED_HEADER, PLAN_CHANGED, PlanDetails};
+use stor_api::objects::{CONFIRMED_HEADER, Plan};
 use stor_cluster::cluster::Context;
+use stor_cluster::operations::ensure_confirmed;
 use stor_raft::MAX_RESPONSE_BODY_BYTES;
 
 use crate::extract::MAX_BODY;
@@ -18,19 +19,23 @@ use crate::problem::Failure;
 
 /// Middleware for authorized requests.
 pub(crate) async fn supervise(request: Request, next: Next) -> Response {
-    let (parts, mut body) = request.into_parts();
+    let (mut parts, mut body) = request.into_parts();
     let ctx = parts.extensions.get::<Context>().cloned();
-    if let Some(confirmed) = parts
+    let confirmed = parts
         .headers
         .get(CONFIRMED_HEADER)
-        .filter(|_| !parts.method.is_safe())
-    {
+        .filter(|_| !parts.method.is_safe());
+    if let Some(confirmed) = confirmed.map(|value| value.to_str().unwrap_or_default().to_owned()) {
         let Ok(bytes) = to_bytes(body, MAX_BODY).await else {
             return Failure::too_large().into_response();
         };
         let planned = dry_run(parts.clone(), bytes.clone().into(), next.clone()).await;
-        if let Some(refusal) = refusal(planned, confirmed.to_str().unwrap_or_default()).await {
+        if let Some(refusal) = refusal(planned, &confirmed).await {
             return refusal;
+        }
+        // The catalogue may have changed since that dry run, so the driver compares the draft that it commits.
+        if let Some(ctx) = parts.extensions.get_mut::<Context>() {
+            ctx.confirm(&confirmed);
         }
         body = bytes.into();
     }
@@ -68,21 +73,10 @@ async fn refusal(planned: Response, confirmed: &str) -> Option<Response> {
     let bytes = to_bytes(planned.into_body(), MAX_RESPONSE_BODY_BYTES).await;
     let plan = bytes
         .ok()
-        .and_then(|bytes| serde_json::from_slice::<PlanDetails>(&bytes).ok());
+        .and_then(|bytes| serde_json::from_slice::<Plan>(&bytes).ok());
     let Some(plan) = plan else {
         return Some(Failure::internal().into_response());
     };
-    let new = plan
-        .risks()
-        .filter(|risk| !confirmed.split(',').any(|id| id.trim() == risk.id));
-    let new: Vec<_> = new.map(|risk| risk.message.as_str()).collect();
-    (!new.is_empty()).then(|| {
-        Failure::conflict(
-            PLAN_CHANGED,
-            "the request now has consequences that were not confirmed",
-        )
-        .because(new.join("\n"))
-        .remedy("nothing was changed; to accept these too, repeat the request")
-        .into_response()
-    })
+    let refused = ensure_confirmed(&plan, confirmed).err();
+    refused.map(|error| Failure::from(error).into_response())
 }

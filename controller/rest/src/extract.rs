@@ -39,9 +39,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 
 /// Parses a JSON object. An error names the invalid field.
 pub(super) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
-    // The lossy fallback to Latin-1 is for comments in files; a body must be Unicode.
-    let decoded = matches!(bytes, [0xef | 0xfe | 0xff, ..]).then(|| stor_input::text::decode(bytes));
-    let bytes = decoded.as_ref().map_or(bytes, |text| text.as_bytes());
+    let text = stor_input::text::decode(bytes).map_err(bad_json)?;
+    let bytes = text.as_bytes();
     read_exact(bytes).or_else(|failure| match normalize(bytes) {
         Some(normalized) => read_exact(normalized.as_bytes()),
         None => Err(failure),
@@ -75,6 +74,11 @@ fn normalize(bytes: &[u8]) -> Option<String> {
     is_changed.then(|| format!("{{{}}}", kept.join(",")))
 }
 
+fn bad_json(error: impl std::fmt::Display) -> Failure {
+    let title = format!("the request body is not valid JSON: {error}");
+    Failure::new(StatusCode::BAD_REQUEST, "bad-json", title)
+}
+
 fn read_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     // serde would accept an array as a struct with positional fields.
     if bytes.trim_ascii_start().starts_with(b"[") {
@@ -84,8 +88,7 @@ fn read_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     }
     let bad = |field: String, error: serde_json::Error| {
         if !error.is_data() {
-            let title = format!("the request body is not valid JSON: {error}");
-            return Failure::new(StatusCode::BAD_REQUEST, "bad-json", title);
+            return bad_json(error);
         }
         // A missing field has no path; the error message itself names it.
         let prefix = if field == "." {

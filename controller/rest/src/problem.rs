@@ -142,12 +142,16 @@ impl Failure {
                 format!("run `storctl {} list` to see what exists", kind.word())
             }
             Kind::Attachment => "run `storctl volume list` to see where volumes are attached".to_owned(),
-            Kind::Mirror => "run `storctl mirror list` to see what exists; after a forced promotion elsewhere, a former \
+            Kind::Mirror => {
+                "run `storctl mirror list` to see what exists; after a forced promotion elsewhere, a former \
                 primary needs `storctl mirror rejoin`"
-                .to_owned(),
-            Kind::MirrorGroup => "run `storctl mirror groups` to see the followed groups; a group is a schedule \
-                with --group and --remote in another cluster, and one of release 0.3.0 needs the mirror of one member first"
-                .to_owned(),
+                    .to_owned()
+            }
+            Kind::MirrorGroup => {
+                "run `storctl mirror groups` to see the followed groups; a group is a schedule \
+                with --group and --remote in another cluster"
+                    .to_owned()
+            }
             Kind::DeletedVolume => "run `storctl volume list --deleted` to see the trash".to_owned(),
             Kind::BackupJob => "run `storctl backup jobs` to see the recent jobs".to_owned(),
             Kind::Transfer => "a transfer ends when its client is silent; start it again".to_owned(),

@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use stor_api::objects::{Page, PlanDetails};
+use stor_api::objects::{Page, Plan};
 use stor_catalogue::{Action, Outcome};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::{Done, Draft, submit};
@@ -71,13 +71,13 @@ pub(super) fn paginate<T: Serialize>(
 }
 
 /// Returns the plan of a dry run.
-pub(super) fn dry_run(plan: &PlanDetails) -> Response {
+pub(super) fn dry_run(plan: &Plan) -> Response {
     Json(plan).into_response()
 }
 
 /// Returns the plan of a dry run that has no consequences.
 pub(super) fn plan(steps: Vec<String>) -> Response {
-    dry_run(&PlanDetails::new(steps, Vec::new()))
+    dry_run(&Plan::new(steps, Vec::new()))
 }
 
 /// Returns the plan of a dry run, or else the response that `respond` builds.

@@ -74,14 +74,42 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     }
 
     /// Adds an operation that requires `min_role` or a higher one.
-    pub(crate) fn route(mut self, endpoint: Endpoint<S>, min_role: Role, tenants: TenantAccess) -> Self {
+    pub(crate) fn route(self, endpoint: Endpoint<S>, min_role: Role, tenants: TenantAccess) -> Self {
+        self.require(
+            endpoint,
+            Requirement {
+                min_role,
+                tenants,
+                joins: false,
+            },
+        )
+    }
+
+    /// Like [`Self::route`], and also for the role `join`. The handler limits what that role may change.
+    pub(crate) fn route_for_joins(
+        self,
+        endpoint: Endpoint<S>,
+        min_role: Role,
+        tenants: TenantAccess,
+    ) -> Self {
+        self.require(
+            endpoint,
+            Requirement {
+                min_role,
+                tenants,
+                joins: true,
+            },
+        )
+    }
+
+    fn require(mut self, endpoint: Endpoint<S>, requirement: Requirement) -> Self {
         self.operations
             .extend(endpoint.methods.iter().filter_map(|method| {
                 Some(Operation {
                     id: endpoint.operation.operation_id.clone()?,
                     method: served(method)?.0,
                     path: endpoint.path.clone(),
-                    requirement: Requirement { min_role, tenants },
+                    requirement,
                 })
             }));
         self.public(endpoint)

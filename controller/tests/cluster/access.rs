@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use reqwest::{Method, StatusCode};
+use stor_api::calls;
 use stor_api::client::{Client, Error, Options};
 use stor_api::objects::{OrphanRemoval, TenantSpec, TokenRole, TokenSpec};
 use stor_catalogue::Action;
@@ -23,6 +24,7 @@ pub(crate) async fn token(client: &Client, name: &str, role: TokenRole) -> Strin
         days: None,
         nonce: None,
         tenant: None,
+        networks: Vec::new(),
     };
     client.create_token(&spec).await.unwrap().token
 }
@@ -71,13 +73,14 @@ async fn every_operation_requires_its_documented_role() {
         name: "a".into(),
         ..TenantSpec::default()
     };
-    client.create_tenant(&tenant_spec).await.unwrap();
+    client.send(calls::create_tenant(&tenant_spec)).await.unwrap();
     let tenant = TokenSpec {
         name: "of-a".into(),
         role: TokenRole::Tenant,
         days: None,
         tenant: Some("a".into()),
         nonce: None,
+        networks: Vec::new(),
     };
     let tenant = client.create_token(&tenant).await.unwrap().token;
     let document = serde_json::to_value(stor_rest::openapi()).unwrap();
@@ -223,7 +226,7 @@ async fn token_pins_the_ca_and_revocation_applies_everywhere() {
     for one in &using {
         one.nodes().await.unwrap();
     }
-    client.delete_token("ci").await.unwrap();
+    client.send(calls::delete_token("ci")).await.unwrap();
     for one in &using {
         assert!(matches!(one.nodes().await, Err(Error::Unauthorized(_))));
     }
@@ -238,12 +241,15 @@ async fn changes_are_recorded_in_the_audit_log() {
     let ci_token = token(&client, "ci", TokenRole::Admin).await;
     let by_token = bearer(controllers[2].url(), &ci_token);
     by_token
-        .create_node(&node("s1", stor_api::objects::NodeKind::Storage))
+        .send(calls::create_node(&node(
+            "s1",
+            stor_api::objects::NodeKind::Storage,
+        )))
         .await
         .unwrap();
     trust(&client, &[controllers[0].peer], "s1").await;
-    assert!(by_token.delete_node("s2", false).await.is_err());
-    by_token.transfer_leader("c2").await.unwrap();
+    assert!(by_token.send(calls::delete_node("s2", false)).await.is_err());
+    by_token.send(calls::transfer_leader("c2")).await.unwrap();
     until("c2 leads", async || controllers[1].running.cluster().is_leader()).await;
     let all = client.audit().await.unwrap();
     let entries: Vec<_> = all
@@ -271,8 +277,11 @@ async fn rejected_requests_are_not_audited_as_done() {
     let (_root, mut controllers) = cluster_with(3, Timing::default()).await;
     let client = controllers[0].client();
     let storage = stor_api::objects::NodeKind::Storage;
-    client.create_node(&node("s1", storage)).await.unwrap();
-    client.create_pool(&pool("s1")).await.unwrap();
+    client
+        .send(calls::create_node(&node("s1", storage)))
+        .await
+        .unwrap();
+    client.send(calls::create_pool(&pool("s1"))).await.unwrap();
     controllers.pop().unwrap().running.stop().await;
     until("c3 is offline", async || {
         let all = client.controllers().await.unwrap();
@@ -286,10 +295,10 @@ async fn rejected_requests_are_not_audited_as_done() {
     let rejected = [
         // Removing the leader would have transferred leadership, and removing c2 would have revoked its join
         // tokens.
-        client.remove_controller("c1").await,
-        client.remove_controller("c2").await,
-        client.transfer_leader("c3").await,
-        client.remove_orphans("sp01", "s1", &removal).await,
+        client.send(calls::remove_controller("c1")).await,
+        client.send(calls::remove_controller("c2")).await,
+        client.send(calls::transfer_leader("c3")).await,
+        client.send(calls::remove_orphans("sp01", "s1", &removal)).await,
     ];
     for rejected in rejected {
         assert!(matches!(rejected, Err(Error::Conflict(_))), "{rejected:?}");

@@ -2,6 +2,7 @@
 //! OpenAPI document.
 
 use reqwest::{Method, StatusCode};
+use stor_api::calls;
 use stor_api::objects::{Event, NodeKind, Page, SnapshotSpec, SnapshotsSpec, Volume};
 use stor_api::problem::Problem;
 use tokio_stream::StreamExt;
@@ -149,7 +150,10 @@ async fn every_error_is_a_problem_document() {
 async fn revisions_are_exposed_as_etags() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
-    client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
+    client
+        .send(calls::create_node(&node("s1", NodeKind::Storage)))
+        .await
+        .unwrap();
     // Use a follower to check that the header is forwarded.
     let (http, url) = (
         controllers[2].http(),
@@ -185,7 +189,10 @@ async fn lists_are_paginated() {
     let client = controllers[0].client();
     let _satellites = storage(&controllers, 2).await;
     for n in 0..5 {
-        client.create_volume(&spec(&format!("v{n}"))).await.unwrap();
+        client
+            .send(calls::create_volume(&spec(&format!("v{n}"))))
+            .await
+            .unwrap();
     }
     for (path, all) in [
         ("volumes", 5),
@@ -204,14 +211,17 @@ async fn lists_are_paginated() {
         assert_pages(&controllers[0], path, all).await;
     }
     for volume in ["v1", "v3"] {
-        client.attach(volume, &on("s1")).await.unwrap();
+        client.send(calls::attach(volume, &on("s1"))).await.unwrap();
         for name in ["b", "a"] {
             let snapshots = vec![SnapshotSpec {
                 volume: volume.into(),
                 name: name.into(),
             }];
             client
-                .create_snapshots(&SnapshotsSpec { snapshots })
+                .send(calls::create_snapshots(&SnapshotsSpec {
+                    snapshots,
+                    freeze: false,
+                }))
                 .await
                 .unwrap();
         }
@@ -286,7 +296,7 @@ async fn any_controller_streams_changes() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
     let _satellites = storage(&controllers, 2).await;
-    client.create_volume(&spec("db1")).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
     let follower = &controllers[1];
     let (mut volumes, mut text) = (
         follower.get("/api/v1/volumes/db1?watch=1").await.bytes_stream(),
@@ -294,7 +304,7 @@ async fn any_controller_streams_changes() {
     );
     let first: Volume = next(&mut volumes, &mut text).await;
     assert_eq!(first.name, "db1");
-    client.delete_volume("db1", false).await.unwrap();
+    client.send(calls::delete_volume("db1", false)).await.unwrap();
     let mut last = first;
     loop {
         // The stream ends with a not-found problem.
@@ -327,7 +337,10 @@ async fn any_controller_streams_changes() {
         let event: Event = next(&mut stream, &mut text).await;
         assert_eq!(&event, expected);
     }
-    client.create_node(&node("s7", NodeKind::Storage)).await.unwrap();
+    client
+        .send(calls::create_node(&node("s7", NodeKind::Storage)))
+        .await
+        .unwrap();
     let event: Event = next(&mut stream, &mut text).await;
     assert_eq!(
         (event.kind.as_str(), event.seq),
@@ -355,7 +368,11 @@ async fn controller_serves_probes_metrics_and_openapi() {
     .await;
     // This node has never reported to the leader, like a node that is down when a new leader starts.
     let unreported = node("s9", NodeKind::Storage);
-    controllers[0].client().create_node(&unreported).await.unwrap();
+    controllers[0]
+        .client()
+        .send(calls::create_node(&unreported))
+        .await
+        .unwrap();
     until(
         "an unreported node and an unused state each have a series",
         async || {

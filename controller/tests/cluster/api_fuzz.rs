@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use reqwest::{Method, Response, StatusCode};
 use serde_json::{Value, json};
+use stor_api::calls;
 use stor_api::client::Client;
 use stor_api::objects::{CONFIRMED_HEADER, ClassSpec, VolumeState};
 use stor_api::problem::Problem;
@@ -47,17 +48,17 @@ async fn populated_cluster() -> PopulatedCluster {
     let mut satellites = storage(&controllers, 2).await;
     satellites.push(diskless(&controllers, "k1").await);
     let class: ClassSpec = serde_json::from_str(r#"{"name":"gold"}"#).unwrap();
-    client.create_class(&class).await.unwrap();
+    client.send(calls::create_class(&class)).await.unwrap();
     let remote = serde_json::from_str(r#"{"name":"gold","url":"file:///backups"}"#).unwrap();
-    client.create_volume(&spec("db1")).await.unwrap();
-    client.create_remote(&remote).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
+    client.send(calls::create_remote(&remote)).await.unwrap();
     let schedule =
         crate::schedules::spec(&json!({"name": "gold", "selector": {}, "volume": "db1", "paused": true}));
-    client.create_schedule(&schedule).await.unwrap();
+    client.send(calls::create_schedule(&schedule)).await.unwrap();
     satellites.push(crate::targets::gateway(&controllers, "g1").await);
     crate::targets::create(&client, "gold", &["g1"]).await;
     crate::targets::served_by(&client, "gold", "g1").await;
-    client.attach("db1", &on("k1")).await.unwrap();
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     until("the attached volume is healthy", async || {
         client.volume("db1").await.unwrap().state == VolumeState::Healthy
     })
@@ -186,8 +187,12 @@ async fn random_requests_cause_no_server_errors() {
         _satellites,
     } = populated_cluster().await;
     for id in &TRANSFERS[..3] {
-        let request = ImportRequest::new((*id).to_owned(), spec(&format!("import-{id}")).into());
-        controllers[0].client().start_import(&request).await.unwrap();
+        let request = ImportRequest::new((*id).to_owned(), spec(&format!("import-{id}")));
+        controllers[0]
+            .client()
+            .send(calls::start_import(&request))
+            .await
+            .unwrap();
     }
     // Random requests rarely create an object and then name it again.
     let create = async |path: &str, body: Value| {
@@ -268,7 +273,7 @@ async fn rejected_requests_and_dry_runs_change_nothing() {
     let coverage = send_many(&controllers[0], RequestGenerator::new(2, true)).await;
     assert!(coverage.len() > 20, "{coverage:?}");
     assert_eq!(catalogue(&controllers[0]).await, before);
-    client.delete_volume("db1", false).await.unwrap_err();
+    client.send(calls::delete_volume("db1", false)).await.unwrap_err();
     for controller in controllers {
         controller.running.stop().await;
     }

@@ -39,7 +39,7 @@ async fn without_backup(client: &Client, hours: u64) -> Vec<String> {
     let volumes = client
         .volumes_without_backup(&Filter::default(), Duration::from_hours(hours))
         .await;
-    volumes.unwrap().into_iter().map(|one| one.volume.name).collect()
+    volumes.unwrap().into_iter().map(|one| one.name).collect()
 }
 
 fn sample(metric: &str, volume: &str, time: &str) -> String {
@@ -54,12 +54,23 @@ async fn coverage_is_shown_to_those_who_may_use_the_remote() {
     let (leader, admin) = (&controllers[0], controllers[0].client());
     let tenant = bearer(leader.url(), &tenant_token(&controllers, "a", 5, 1 << 30).await);
     for (owner, name) in [(&tenant, "db0"), (&tenant, "db2"), (&admin, "db3")] {
-        owner.create_volume(&sized(name, 1 << 20)).await.unwrap();
+        owner
+            .send(calls::create_volume(&sized(name, 1 << 20)))
+            .await
+            .unwrap();
     }
     let remote = json!({"name": "r", "url": "file:///backups", "tenants": ["a"]});
-    admin.create_remote(&from_value(remote).unwrap()).await.unwrap();
+    admin
+        .send(calls::create_remote(&from_value(remote).unwrap()))
+        .await
+        .unwrap();
     let schedule = crate::schedules::spec(&json!({"selector": {}, "volume": "db2", "remote": "r"}));
-    let first_run = admin.create_schedule(&schedule).await.unwrap().next_run.unwrap();
+    let first_run = admin
+        .send(calls::create_schedule(&schedule))
+        .await
+        .unwrap()
+        .next_run
+        .unwrap();
     let mirror = json!({"name": "standby", "remote": "r", "source": "db1", "replicas": 1});
     admin
         .send(calls::create_mirror(&from_value(mirror).unwrap()))
@@ -67,9 +78,9 @@ async fn coverage_is_shown_to_those_who_may_use_the_remote() {
         .unwrap();
     back_up(leader, "db0").await;
 
-    let last = tenant.volume_details("db0").await.unwrap().last_backup.unwrap();
+    let last = tenant.volume("db0").await.unwrap().last_backup.unwrap();
     assert_eq!([last.remote, last.name], ["r", "first"]);
-    assert_eq!(tenant.volume_details("db2").await.unwrap().schedules, ["yearly"]);
+    assert_eq!(tenant.volume("db2").await.unwrap().schedules, ["yearly"]);
     let metrics = tenant.volume_metrics().await.unwrap();
     assert!(
         metrics.contains(&sample("last_backup", "db0", &last.created)),
@@ -88,12 +99,7 @@ async fn coverage_is_shown_to_those_who_may_use_the_remote() {
             .unwrap()
             .contains("stor_mirror_conflict{volume=\"standby\"} 0")
     );
-    let (_, remedy) = admin
-        .volume_details("standby")
-        .await
-        .unwrap()
-        .attach_obstacle()
-        .unwrap();
+    let (_, remedy) = admin.volume("standby").await.unwrap().attach_obstacle().unwrap();
     assert!(remedy.contains("mirror promote standby"));
 
     assert_eq!(without_backup(&tenant, 24).await, ["db2"]);
@@ -116,6 +122,6 @@ async fn coverage_is_shown_to_those_who_may_use_the_remote() {
         .await
         .unwrap();
     assert_eq!(without_backup(&tenant, 24).await, ["db0", "db2"]);
-    assert!(tenant.volume_details("db2").await.unwrap().schedules.is_empty());
+    assert!(tenant.volume("db2").await.unwrap().schedules.is_empty());
     assert!(!tenant.volume_metrics().await.unwrap().contains("_timestamp_"));
 }

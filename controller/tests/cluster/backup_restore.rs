@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use stor_api::backup;
+use stor_api::calls;
 use stor_api::client::{Client, Error};
 use stor_api::objects::{Health, VolumeAdoption, VolumeState};
 use stor_controller::restore::{FailedRestore, restore};
@@ -14,7 +15,7 @@ use stor_raft::Timing;
 
 use crate::controllers::{Controller, client, cluster, diskless, local, online, storage, trust, until};
 use crate::satellite::Satellite;
-use crate::volumes::{on, spec};
+use crate::volumes::{on, pair};
 
 async fn back_up(client: &Client, path: &Path) -> backup::Description {
     let mut file = std::fs::File::create(path).unwrap();
@@ -74,7 +75,7 @@ async fn backup_from_any_controller_contains_all_acknowledged_changes() {
         let (writer, source) = (&controllers[n % 3], &controllers[(n + 1) % 3]);
         let name = format!("s{n}");
         let node = crate::controllers::node(&name, stor_api::objects::NodeKind::Storage);
-        writer.client().create_node(&node).await.unwrap();
+        writer.client().send(calls::create_node(&node)).await.unwrap();
         let path = root.path().join("backup");
         let description = back_up(&source.client(), &path).await;
         assert!(description.complete && description.controller == format!("c{}", (n + 1) % 3 + 1));
@@ -188,7 +189,7 @@ async fn restored_cluster() -> RestoredCluster {
     let client = client(&[controllers[0].local()]);
     let satellites = storage(&controllers, 3).await;
     let k1 = diskless(&controllers, "k1").await;
-    let id = client.create_volume(&spec("db1")).await.unwrap().id;
+    let id = client.send(calls::create_volume(&pair("db1"))).await.unwrap().id;
     let file: PathBuf = root.path().join("backup");
     back_up(&client, &file).await;
     // No satellite reports a complete pool scan until the test has defined the pools' contents.
@@ -227,7 +228,7 @@ async fn key_revoked_after_the_backup_is_revoked_again() {
     let (old_client, peers) = (controllers[0].client(), vec![controllers[0].peer]);
     let satellites = storage(&controllers, 1).await;
     let k1 = crate::controllers::node("k1", stor_api::objects::NodeKind::Diskless);
-    old_client.create_node(&k1).await.unwrap();
+    old_client.send(calls::create_node(&k1)).await.unwrap();
     let old = trust(&old_client, &peers, "k1").await;
     let file = root.path().join("backup");
     back_up(&old_client, &file).await;
@@ -272,14 +273,14 @@ async fn restore_rejects_a_ca_that_was_rotated_out() {
     let current_ca = controllers[0].dir.join("authority.pem");
     std::fs::copy(&current_ca, file("old.pem")).unwrap();
     back_up(&client, &file("before")).await;
-    client.succeed_authority().await.unwrap();
+    client.send(calls::succeed_authority()).await.unwrap();
     until("the controller has the new key", async || {
         std::fs::read(&current_ca).unwrap() != std::fs::read(file("old.pem")).unwrap()
     })
     .await;
     let new = client.authority().await.unwrap().fingerprint;
     back_up(&client, &file("during")).await;
-    client.drop_former_authority(false).await.unwrap();
+    client.send(calls::drop_former_authority(false)).await.unwrap();
     back_up(&client, &file("after")).await;
     std::fs::copy(&current_ca, file("new.pem")).unwrap();
     let setup = setup_options(&controllers[0], "n1");
@@ -341,12 +342,12 @@ async fn correct_row_is_unlocked_after_all_storage_nodes_report() {
     .await;
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     assert_eq!(state(&client, "db1").await.0, VolumeState::CatalogueBehind);
-    let error = client.attach("db1", &on("k1")).await.unwrap_err();
+    let error = client.send(calls::attach("db1", &on("k1"))).await.unwrap_err();
     assert_eq!(code(&error), "catalogue-behind");
-    let error = client.delete_volume("db1", true).await.unwrap_err();
+    let error = client.send(calls::delete_volume("db1", true)).await.unwrap_err();
     assert_eq!(code(&error), "catalogue-behind");
     let error = client
-        .adopt_volume("db1", &VolumeAdoption::default())
+        .send(calls::adopt_volume("db1", &VolumeAdoption::default()))
         .await
         .unwrap_err();
     assert_eq!(
@@ -362,7 +363,7 @@ async fn correct_row_is_unlocked_after_all_storage_nodes_report() {
     })
     .await;
     wait_for_recovery(&client).await;
-    client.attach("db1", &on("k1")).await.unwrap();
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     satellites.clear();
     running.stop().await;
 }
@@ -418,7 +419,7 @@ async fn newer_volume_is_locked_and_adopted_at_highest_view() {
     })
     .await;
     assert_eq!(client.status().await.unwrap().health, Health::Err);
-    let rejection = client.attach("db1", &on("k1")).await.unwrap_err();
+    let rejection = client.send(calls::attach("db1", &on("k1"))).await.unwrap_err();
     assert_eq!(code(&rejection), "catalogue-behind");
     // An engine from before the restore keeps its current state: the rejection contains neither an outcome
     // nor a row.
@@ -434,7 +435,7 @@ async fn newer_volume_is_locked_and_adopted_at_highest_view() {
     }
     until("every node has reported", async || {
         client
-            .adopt_volume("db1", &VolumeAdoption::default())
+            .send(calls::adopt_volume("db1", &VolumeAdoption::default()))
             .await
             .is_ok()
     })
@@ -449,7 +450,7 @@ async fn newer_volume_is_locked_and_adopted_at_highest_view() {
         .collect();
     assert_eq!(in_sync, [0], "the in-sync set comes from the highest view");
     let again = client
-        .adopt_volume("db1", &VolumeAdoption::default())
+        .send(calls::adopt_volume("db1", &VolumeAdoption::default()))
         .await
         .unwrap_err();
     assert_eq!(code(&again), "state", "the volume is already adopted");
@@ -457,11 +458,14 @@ async fn newer_volume_is_locked_and_adopted_at_highest_view() {
     let unknown = VolumeAdoption {
         id: Some(unknown_id.to_owned()),
         force: false,
-        tenant: None,
+        ..VolumeAdoption::default()
     };
-    let taken = client.adopt_volume("db1", &unknown).await.unwrap_err();
+    let taken = client
+        .send(calls::adopt_volume("db1", &unknown))
+        .await
+        .unwrap_err();
     assert_eq!(code(&taken), "exists");
-    let named = client.adopt_volume("found", &unknown).await.unwrap();
+    let named = client.send(calls::adopt_volume("found", &unknown)).await.unwrap();
     assert_eq!((named.id.as_str(), named.size_bytes), (unknown_id, size));
     wait_for_recovery(&client).await;
     drop(satellites);
@@ -498,7 +502,7 @@ async fn volume_deleted_after_backup_is_reported_and_not_recreated() {
     })
     .await;
     let error = client
-        .adopt_volume("db1", &VolumeAdoption::default())
+        .send(calls::adopt_volume("db1", &VolumeAdoption::default()))
         .await
         .unwrap_err();
     assert_eq!(code(&error), "catalogue-behind");
@@ -506,7 +510,7 @@ async fn volume_deleted_after_backup_is_reported_and_not_recreated() {
         let creates = satellite.desired().replicas.iter().any(|replica| replica.create);
         assert!(!creates, "the replicas must not be created again");
     }
-    client.delete_volume("db1", false).await.unwrap();
+    client.send(calls::delete_volume("db1", false)).await.unwrap();
     for satellite in &satellites {
         satellite.state.lock().unwrap().extra_replicas.clear();
     }

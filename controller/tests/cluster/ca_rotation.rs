@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::NodeKind;
 use stor_controller::server::{self, Running};
@@ -51,7 +52,9 @@ async fn concurrent_ca_rotations_install_exactly_one_new_ca() {
     let (_root, controllers) = cluster(3).await;
     let before = controllers[0].client().authority().await.unwrap().fingerprint;
     let clients: Vec<_> = (0..6).map(|n| controllers[n % 3].client()).collect();
-    let requests = clients.iter().map(stor_api::client::Client::succeed_authority);
+    let requests = clients
+        .iter()
+        .map(|client| client.send(calls::succeed_authority()));
     let results = futures_util::future::join_all(requests).await;
     assert!(results.iter().any(Result::is_ok), "{results:?}");
     for error in results.into_iter().filter_map(Result::err) {
@@ -65,7 +68,7 @@ async fn concurrent_ca_rotations_install_exactly_one_new_ca() {
         client.authority().await.unwrap().behind.is_empty()
     })
     .await;
-    client.drop_former_authority(false).await.unwrap();
+    client.send(calls::drop_former_authority(false)).await.unwrap();
     for controller in controllers {
         controller.running.stop().await;
     }
@@ -78,13 +81,16 @@ async fn nodes_get_the_committed_ca_and_revocations() {
     let (_root, controllers) = cluster(1).await;
     let (client, peers) = (controllers[0].client(), [controllers[0].peer]);
     for name in ["k1", "k2"] {
-        client.create_node(&node(name, NodeKind::Diskless)).await.unwrap();
+        client
+            .send(calls::create_node(&node(name, NodeKind::Diskless)))
+            .await
+            .unwrap();
     }
     let (k1, k2) = (
         trust(&client, &peers, "k1").await,
         trust(&client, &peers, "k2").await,
     );
-    client.succeed_authority().await.unwrap();
+    client.send(calls::succeed_authority()).await.unwrap();
     let now = client.authority().await.unwrap().fingerprint;
     let k1 = renewed(&peers, "k1", &k1).await;
     let issued_by =
@@ -92,7 +98,7 @@ async fn nodes_get_the_committed_ca_and_revocations() {
     assert_eq!(issued_by(&k1), now);
 
     let files = controllers[0].running.cluster().credentials.files.lock().await;
-    client.delete_node("k2", false).await.unwrap();
+    client.send(calls::delete_node("k2", false)).await.unwrap();
     let satellite = Satellite::start("k1", peers.to_vec(), k1);
     until("k1 has received a trust bundle", async || {
         !satellite.state.lock().unwrap().trust_bundles.is_empty()
@@ -116,11 +122,21 @@ async fn nodes_get_the_committed_ca_and_revocations() {
 async fn joined_but_unreported_node_blocks_finishing_the_rotation() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
-    client.create_node(&node("k1", NodeKind::Diskless)).await.unwrap();
-    client.create_node(&node("k2", NodeKind::Diskless)).await.unwrap();
+    client
+        .send(calls::create_node(&node("k1", NodeKind::Diskless)))
+        .await
+        .unwrap();
+    client
+        .send(calls::create_node(&node("k2", NodeKind::Diskless)))
+        .await
+        .unwrap();
     trust(&client, &[controllers[0].peer], "k1").await;
-    client.succeed_authority().await.unwrap();
-    let error = client.drop_former_authority(false).await.unwrap_err().to_string();
+    client.send(calls::succeed_authority()).await.unwrap();
+    let error = client
+        .send(calls::drop_former_authority(false))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("still needed"), "{error}");
     let pending = client.authority().await.unwrap().behind;
     // k2 is registered but has not joined.
@@ -137,7 +153,11 @@ async fn controller_without_ca_key_fetches_it_even_as_leader() {
     let (_root, mut controllers) = cluster(3).await;
     let files = ["authority.pem", "identity.pem"];
     let before = files.map(|file| fs::read(controllers[2].dir.join(file)).unwrap());
-    controllers[0].client().succeed_authority().await.unwrap();
+    controllers[0]
+        .client()
+        .send(calls::succeed_authority())
+        .await
+        .unwrap();
     wait_for_ca_key(&controllers).await;
     let mut stopped = Vec::new();
     for controller in controllers.drain(..) {
@@ -152,7 +172,7 @@ async fn controller_without_ca_key_fetches_it_even_as_leader() {
         controllers.push(Controller { running, dir, peer });
     }
     // This is rejected if c3 is already the leader.
-    drop(controllers[1].client().transfer_leader("c3").await);
+    drop(controllers[1].client().send(calls::transfer_leader("c3")).await);
     wait_for_ca_key(&controllers).await;
     for controller in controllers {
         controller.running.stop_now().await;
@@ -180,7 +200,11 @@ async fn new_ca_key_survives_a_power_failure() {
             files.map(|file| fs::read(controller.dir.join(file)).unwrap()),
         ));
     }
-    controllers[0].client().succeed_authority().await.unwrap();
+    controllers[0]
+        .client()
+        .send(calls::succeed_authority())
+        .await
+        .unwrap();
     wait_for_ca_key(&controllers).await;
     let mut stopped = Vec::new();
     for controller in controllers.drain(..) {
@@ -218,7 +242,11 @@ async fn new_ca_key_survives_a_power_failure() {
 async fn ca_rotation_is_rejected_while_a_controller_is_offline() {
     let (_root, mut controllers) = cluster(3).await;
     controllers.pop().unwrap().running.stop().await;
-    let error = controllers[0].client().succeed_authority().await.unwrap_err();
+    let error = controllers[0]
+        .client()
+        .send(calls::succeed_authority())
+        .await
+        .unwrap_err();
     assert!(
         error.to_string().contains("controller c3 does not respond"),
         "{error}"

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use stor_api::calls;
 use stor_api::objects::NodeKind;
 use stor_pki::{CertificateAuthority, Connector, Credentials, Identity, PrivateKey, Role, Trust};
 use tonic::codegen::http::uri::PathAndQuery;
@@ -50,6 +51,9 @@ const ALLOWED_CALLERS: [(&str, Audience); 17] = [
     ("/stor.peer.v1.Keys/PublicKey", Audience::Controllers),
 ];
 
+/// Only a controller that waits for a conversion serves this method, so `conversion.rs` tests it.
+pub(crate) const CONVERSION_METHOD: &str = "/stor.peer.v1.Conversion/Position";
+
 /// Returns the paths of all methods in the protocol files.
 fn methods() -> Vec<String> {
     let mut all = Vec::new();
@@ -72,7 +76,7 @@ fn methods() -> Vec<String> {
 }
 
 /// Calls a method with an empty message, which no method accepts as a valid request.
-async fn call(address: &str, connector: &Connector, path: &str) -> Result<(), Status> {
+pub(crate) async fn call(address: &str, connector: &Connector, path: &str) -> Result<(), Status> {
     let endpoint = Endpoint::from_shared(format!("https://{address}"))
         .unwrap()
         .timeout(TEST_TIMEOUT);
@@ -91,7 +95,7 @@ async fn call(address: &str, connector: &Connector, path: &str) -> Result<(), St
 }
 
 /// Returns true if the call was rejected because of the caller's role.
-fn is_denied(result: &Result<(), Status>) -> bool {
+pub(crate) fn is_denied(result: &Result<(), Status>) -> bool {
     result.as_ref().is_err_and(|status| {
         status.code() == Code::PermissionDenied && status.message().starts_with("permission denied: only a ")
     })
@@ -112,7 +116,10 @@ fn expired(ca: &CertificateAuthority, identity: &Identity) -> Credentials {
 async fn every_grpc_method_allows_only_its_intended_callers() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
-    client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
+    client
+        .send(calls::create_node(&node("s1", NodeKind::Storage)))
+        .await
+        .unwrap();
     let address = controllers[0].peer.to_string();
     let own_credentials = &controllers[0].running.cluster().credentials;
     let ca = &own_credentials.authority();
@@ -139,7 +146,10 @@ async fn every_grpc_method_allows_only_its_intended_callers() {
     };
     // A node whose identity another machine has taken over.
     client
-        .create_node(&crate::controllers::node("s2", NodeKind::Storage))
+        .send(calls::create_node(&crate::controllers::node(
+            "s2",
+            NodeKind::Storage,
+        )))
         .await
         .unwrap();
     let replaced = trust(&client, &[controllers[0].peer], "s2").await;
@@ -180,7 +190,7 @@ async fn every_grpc_method_allows_only_its_intended_callers() {
         }
         all.retain(|one| one != method);
     }
-    assert!(all.is_empty(), "not in the table: {all:?}");
+    assert_eq!(all, [CONVERSION_METHOD], "not in the table");
     for controller in controllers {
         controller.running.stop().await;
     }
@@ -194,14 +204,14 @@ async fn previous_ca_stays_trusted_until_all_certificates_are_renewed() {
     let _node = diskless(&controllers, "k1").await;
     let client = controllers[0].client();
     let before = client.authority().await.unwrap();
-    client.succeed_authority().await.unwrap();
-    let rejected = client.drop_former_authority(false).await;
+    client.send(calls::succeed_authority()).await.unwrap();
+    let rejected = client.send(calls::drop_former_authority(false)).await;
     let rejected = rejected.expect_err("a node was locked out").to_string();
     assert!(rejected.contains("still needed"), "{rejected}");
     let now = client.authority().await.unwrap();
     assert_eq!(now.former, Some(before.fingerprint));
     // The fake satellite never renews its certificate.
     assert!(now.behind.iter().any(|one| one.object == "node/k1"), "{now:?}");
-    client.drop_former_authority(true).await.unwrap();
+    client.send(calls::drop_former_authority(true)).await.unwrap();
     assert_eq!(client.authority().await.unwrap().former, None);
 }

@@ -35,7 +35,7 @@ async fn lowest_limit_reaches_the_engine_and_binds_copies() {
     let change = |body| tenant.send(calls::change_volume(VOLUME, &from_value(body).unwrap()));
     for name in ["slow", "fast"] {
         admin
-            .create_class(&from_value(json!({ "name": name })).unwrap())
+            .send(calls::create_class(&from_value(json!({ "name": name })).unwrap()))
             .await
             .unwrap();
     }
@@ -77,7 +77,7 @@ async fn lowest_limit_reaches_the_engine_and_binds_copies() {
         .send(calls::restore(VOLUME, "name-a", &plain))
         .await
         .unwrap();
-    let copy = tenant.volume_details("copy").await.unwrap();
+    let copy = tenant.volume("copy").await.unwrap();
     assert_eq!(copy.effective_limits, Some(limits(100, 9000)));
 
     let lift = from_value(json!({ "class": "fast" })).unwrap();

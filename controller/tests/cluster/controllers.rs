@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use stor_api::calls;
 use stor_api::client::{Client, LOCAL_SOCKET, Options};
 use stor_api::objects::{JoinTokenSpec, MemberRole, Node, NodeKind, NodeSpec, PoolSpec};
 use stor_controller::server::{self, Running};
@@ -122,7 +123,7 @@ pub(crate) async fn token(client: &Client, role: MemberRole, name: &str) -> Join
         name: name.into(),
     };
     client
-        .create_join_token(&spec)
+        .send(calls::create_join_token(&spec))
         .await
         .unwrap()
         .token
@@ -149,8 +150,11 @@ pub(crate) async fn storage(controllers: &[Controller], count: usize) -> Vec<Sat
     let mut satellites = Vec::new();
     for n in 1..=count {
         let name = format!("s{n}");
-        client.create_node(&node(&name, NodeKind::Storage)).await.unwrap();
-        client.create_pool(&pool(&name)).await.unwrap();
+        client
+            .send(calls::create_node(&node(&name, NodeKind::Storage)))
+            .await
+            .unwrap();
+        client.send(calls::create_pool(&pool(&name))).await.unwrap();
         let trust = trust(&client, &peers, &name).await;
         satellites.push(Satellite::start(&name, peers.clone(), trust));
     }
@@ -168,7 +172,10 @@ pub(crate) async fn storage(controllers: &[Controller], count: usize) -> Vec<Sat
 /// Creates a diskless node, starts its satellite, and waits until the node is online.
 pub(crate) async fn diskless(controllers: &[Controller], name: &str) -> Satellite {
     let client = controllers[0].client();
-    client.create_node(&node(name, NodeKind::Diskless)).await.unwrap();
+    client
+        .send(calls::create_node(&node(name, NodeKind::Diskless)))
+        .await
+        .unwrap();
     let peers: Vec<SocketAddr> = controllers.iter().map(|c| c.peer).collect();
     let trust = trust(&client, &peers, name).await;
     let satellite = Satellite::start(name, peers, trust);

@@ -1,5 +1,6 @@
 //! Tests of denied requests and unprintable text in the audit log.
 
+use stor_api::calls;
 use stor_api::client::Client;
 use stor_api::objects::Audited;
 use stor_catalogue::audit::DENIED_REQUEST;
@@ -26,7 +27,7 @@ async fn denied_requests_are_audited_on_every_controller() {
     let (_root, controllers) = cluster(3).await;
     let _satellites = storage(&controllers, 2).await;
     let admin = controllers[0].client();
-    admin.create_volume(&spec("db1")).await.unwrap();
+    admin.send(calls::create_volume(&spec("db1"))).await.unwrap();
     let token = tenant_token(&controllers, "beta", 5, 1 << 30).await;
     let follower = controllers[1].url();
     let (http, tenant) = (http_client().build().unwrap(), bearer(follower.clone(), &token));
@@ -38,15 +39,15 @@ async fn denied_requests_are_audited_on_every_controller() {
     assert_eq!(backup.send().await.unwrap().status(), 403);
     denials(&admin, 2).await;
     // Not recorded: an object that does not exist, a read, and the route between controllers.
-    tenant.delete_volume("db9", false).await.unwrap_err();
+    tenant.send(calls::delete_volume("db9", false)).await.unwrap_err();
     tenant.volume("db1").await.unwrap_err();
     let internal = http
         .post(format!("{follower}/peer/v1/denials"))
         .bearer_auth(&token);
     assert_eq!(internal.send().await.unwrap().status(), 404);
-    tenant.delete_token("beta").await.unwrap_err();
-    tenant.delete_volume("db1", false).await.unwrap_err();
-    tenant.delete_node("s1", false).await.unwrap_err();
+    tenant.send(calls::delete_token("beta")).await.unwrap_err();
+    tenant.send(calls::delete_volume("db1", false)).await.unwrap_err();
+    tenant.send(calls::delete_node("s1", false)).await.unwrap_err();
 
     let entries = denials(&admin, 5).await;
     assert!(

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use stor_api::calls;
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{ControllerRole, VolumeSpec};
 use stor_controller::server;
@@ -31,7 +32,11 @@ async fn every_controller_serves_requests_and_reads_earlier_writes() {
     for n in 0..6 {
         let (writer, reader) = (&controllers[n % 3], &controllers[(n + 1) % 3]);
         let name = format!("v{n}");
-        writer.client().create_volume(&spec(&name)).await.unwrap();
+        writer
+            .client()
+            .send(calls::create_volume(&spec(&name)))
+            .await
+            .unwrap();
         assert_eq!(reader.client().volume(&name).await.unwrap().name, name);
         assert_eq!(
             reader.client().volumes(&Filter::default()).await.unwrap().len(),
@@ -72,7 +77,7 @@ async fn acknowledged_creates_survive_a_leader_failure() {
                         break;
                     }
                     let volume = client
-                        .create_volume(&spec(&format!("w{writer}-{n}")))
+                        .send(calls::create_volume(&spec(&format!("w{writer}-{n}"))))
                         .await
                         .unwrap();
                     acknowledged.insert(volume.name, volume.id);
@@ -118,7 +123,7 @@ async fn leadership_can_be_transferred_and_controllers_removed() {
     let satellites = storage(&controllers, 2).await;
     let urls: Vec<String> = controllers.iter().map(Controller::local).collect();
     let client = client(&urls);
-    client.transfer_leader("c2").await.unwrap();
+    client.send(calls::transfer_leader("c2")).await.unwrap();
     until("c2 leads", async || controllers[1].running.cluster().is_leader()).await;
     until("the satellites have reconnected", async || {
         client
@@ -130,18 +135,18 @@ async fn leadership_can_be_transferred_and_controllers_removed() {
     })
     .await;
     client
-        .create_volume(&VolumeSpec {
+        .send(calls::create_volume(&VolumeSpec {
             replicas: Some(1),
             ..spec("db1")
-        })
+        }))
         .await
         .unwrap();
     assert!(matches!(
-        client.transfer_leader("c9").await,
+        client.send(calls::transfer_leader("c9")).await,
         Err(Error::NotFound { .. })
     ));
     // c2 is the leader, so it transfers leadership before it is removed.
-    client.remove_controller("c2").await.unwrap();
+    client.send(calls::remove_controller("c2")).await.unwrap();
     let names: Vec<String> = client
         .controllers()
         .await
@@ -162,7 +167,7 @@ async fn restarted_controller_keeps_its_state() {
     let (_root, controllers) = cluster(1).await;
     let satellites = storage(&controllers, 2).await;
     let client = controllers[0].client();
-    let created = client.create_volume(&spec("db1")).await.unwrap();
+    let created = client.send(calls::create_volume(&spec("db1"))).await.unwrap();
     drop(satellites);
     let controller = controllers.into_iter().next().unwrap();
     let dir = controller.dir.clone();

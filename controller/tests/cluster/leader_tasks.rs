@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use stor_api::calls;
 use stor_cluster::cluster::{Cluster, ClusterError};
 use stor_cluster::reconcile::{Lane, Pass, Task, Trigger, run_lane};
 
@@ -72,7 +73,7 @@ async fn failing_task_is_reported_while_the_others_continue() {
         ["the leader's task broken keeps failing: cannot read the catalogue"]
     );
     let passes = sound.passes.load(Ordering::Relaxed);
-    client.create_volume(&spec("db1")).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
     until("the next task of the lane runs", async || {
         sound.passes.load(Ordering::Relaxed) > passes
     })

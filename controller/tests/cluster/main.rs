@@ -18,11 +18,11 @@ mod ca_rotation;
 mod callers;
 mod ceilings;
 mod controllers;
+mod conversion;
 mod denials;
 #[path = "../../catalogue/src/tests/dump.rs"]
 mod dump;
 mod failover;
-mod feature_gate;
 mod leader_tasks;
 mod log_filters;
 mod messages;

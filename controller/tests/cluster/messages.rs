@@ -1,5 +1,6 @@
 //! Tests that errors and plans name the actual cause.
 
+use stor_api::calls;
 use stor_api::objects::{AttachmentSpec, SnapshotSpec, SnapshotsSpec, VolumeState};
 use stor_pki::{Identity, JoinError, JoinToken, PrivateKey};
 
@@ -13,7 +14,7 @@ async fn rejections_and_plans_name_the_actual_obstacle() {
     let _diskless = diskless(&controllers, "k1").await;
     let client = controllers[0].client();
     for name in ["db1", "db2"] {
-        client.create_volume(&spec(name)).await.unwrap();
+        client.send(calls::create_volume(&spec(name))).await.unwrap();
         until("the volume is healthy", async || {
             client.volume(name).await.unwrap().state == VolumeState::Healthy
         })
@@ -33,14 +34,14 @@ async fn rejections_and_plans_name_the_actual_obstacle() {
         .unwrap();
     assert!(plan.contains("s1: the node is being drained"), "{plan}");
 
-    client.attach("db1", &on("k1")).await.unwrap();
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     let shared = AttachmentSpec {
         shared: true,
         ..on("s1")
     };
-    let hint = remedy(client.attach("db1", &shared).await.unwrap_err());
+    let hint = remedy(client.send(calls::attach("db1", &shared)).await.unwrap_err());
     assert!(hint.contains("every attachment needs --shared"), "{hint}");
-    let hint = remedy(client.delete_volume("db1", false).await.unwrap_err());
+    let hint = remedy(client.send(calls::delete_volume("db1", false)).await.unwrap_err());
     assert!(hint.starts_with("detach it first"), "{hint}");
 
     let snapshots = vec![SnapshotSpec {
@@ -48,11 +49,14 @@ async fn rejections_and_plans_name_the_actual_obstacle() {
         name: "one".into(),
     }];
     client
-        .create_snapshots(&SnapshotsSpec { snapshots })
+        .send(calls::create_snapshots(&SnapshotsSpec {
+            snapshots,
+            freeze: false,
+        }))
         .await
         .unwrap();
     for force in [false, true] {
-        let hint = remedy(client.delete_volume("db2", force).await.unwrap_err());
+        let hint = remedy(client.send(calls::delete_volume("db2", force)).await.unwrap_err());
         assert!(hint.starts_with("delete the snapshots first"), "{hint}");
     }
     controllers.remove(0).running.stop().await;

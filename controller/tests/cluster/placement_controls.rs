@@ -1,7 +1,8 @@
 //! Tests of cordoning, and of changes to a class and to a volume's replica count.
 
 use reqwest::StatusCode;
-use stor_api::client::{Client, Error, Wish};
+use stor_api::calls;
+use stor_api::client::{Client, Error};
 use stor_api::objects::{
     ClassChange, ClassSpec, ReplicaCountChange, ReplicaSpec, Volume, VolumeChange, VolumeSpec, VolumeState,
 };
@@ -21,7 +22,7 @@ fn nodes(volume: &Volume) -> Vec<&str> {
 }
 
 async fn create(client: &Client, spec: &VolumeSpec) -> Volume {
-    client.create_volume(spec).await.unwrap();
+    client.send(calls::create_volume(spec)).await.unwrap();
     until("the volume is healthy", async || {
         client.volume(&spec.name).await.unwrap().state == VolumeState::Healthy
     })
@@ -47,29 +48,46 @@ async fn cordoned_node_keeps_its_replicas_and_gets_no_new_ones() {
     let (_root, mut controllers) = cluster(1).await;
     let client = controllers[0].client();
     let _satellites = storage(&controllers, 3).await;
-    create(&client, &spec("db1")).await;
+    create(&client, &crate::volumes::pair("db1")).await;
 
     assert_eq!(
-        client.plan_cordoned("s1", true).await.unwrap().steps,
+        client
+            .send(calls::set_cordoned("s1", true).dry_run())
+            .await
+            .unwrap()
+            .steps,
         ["cordon node s1"]
     );
-    assert!(!client.node_with_details("s1").await.unwrap().cordoned);
-    assert!(client.set_cordoned("s1", true).await.unwrap().cordoned);
-    assert!(client.plan_cordoned("s1", true).await.unwrap().steps.is_empty());
-    assert!(client.nodes_with_details().await.unwrap()[0].cordoned);
+    assert!(!client.node("s1").await.unwrap().cordoned);
+    assert!(
+        client
+            .send(calls::set_cordoned("s1", true))
+            .await
+            .unwrap()
+            .cordoned
+    );
+    assert!(
+        client
+            .send(calls::set_cordoned("s1", true).dry_run())
+            .await
+            .unwrap()
+            .steps
+            .is_empty()
+    );
+    assert!(client.nodes().await.unwrap()[0].cordoned);
     assert_eq!(client.pool("sp01", "s1").await.unwrap().room_bytes, 0);
     assert!(is_audited(&client, "cordon-node s1 cordoned=true").await);
 
     assert_eq!(nodes(&create(&client, &spec("db2")).await), ["s2", "s3"]);
     let error = client
-        .create_replica("db2", &ReplicaSpec::default())
+        .send(calls::create_replica("db2", &ReplicaSpec::default()))
         .await
         .unwrap_err();
     assert!(
         problem(&error).detail.contains("s1: the node is cordoned"),
         "{error:?}"
     );
-    let drain = client.plan(&Wish::DrainNode { name: "s3" }).await.unwrap();
+    let drain = client.send(calls::drain_node("s3").dry_run()).await.unwrap();
     assert!(drain.steps[0].contains("s1: the node is cordoned"), "{drain:?}");
     let moves = client.rebalance().await.unwrap().planned;
     assert!(
@@ -77,13 +95,19 @@ async fn cordoned_node_keeps_its_replicas_and_gets_no_new_ones() {
             .iter()
             .all(|one| one.to_node != "s1" && one.from_node != "s1")
     );
-    client.attach("db1", &on("s1")).await.unwrap();
+    client.send(calls::attach("db1", &on("s1"))).await.unwrap();
     assert_eq!(nodes(&client.volume("db1").await.unwrap()), ["s1", "s2"]);
 
-    assert!(!client.set_cordoned("s1", false).await.unwrap().cordoned);
+    assert!(
+        !client
+            .send(calls::set_cordoned("s1", false))
+            .await
+            .unwrap()
+            .cordoned
+    );
     assert!(client.pool("sp01", "s1").await.unwrap().room_bytes > 0);
     client
-        .create_replica("db2", &ReplicaSpec::default())
+        .send(calls::create_replica("db2", &ReplicaSpec::default()))
         .await
         .unwrap();
     controllers.remove(0).running.stop().await;
@@ -96,7 +120,13 @@ async fn replica_count_changes_with_its_min_in_sync() {
     let _satellites = storage(&controllers, 3).await;
     let set = async |name, count| {
         client
-            .set_replica_count(name, &ReplicaCountChange::new(count))
+            .send(calls::set_replica_count(
+                name,
+                &ReplicaCountChange {
+                    replicas: count,
+                    min_in_sync: None,
+                },
+            ))
             .await
     };
     let three = |name| VolumeSpec {
@@ -110,9 +140,18 @@ async fn replica_count_changes_with_its_min_in_sync() {
     let error = set("db1", 4).await.unwrap_err();
     assert_eq!(problem(&error).code(), "no-placement");
     assert!(problem(&error).title.contains("only 3 of 4"), "{error:?}");
-    client.set_cordoned("s1", true).await.unwrap();
+    client.send(calls::set_cordoned("s1", true)).await.unwrap();
     let plan = client
-        .plan_replica_count("db1", &ReplicaCountChange::new(2))
+        .send(
+            calls::set_replica_count(
+                "db1",
+                &ReplicaCountChange {
+                    replicas: 2,
+                    min_in_sync: None,
+                },
+            )
+            .dry_run(),
+        )
         .await;
     assert_eq!(
         plan.unwrap().steps,
@@ -126,7 +165,7 @@ async fn replica_count_changes_with_its_min_in_sync() {
     let volume = set("db1", 2).await.unwrap();
     assert_eq!((nodes(&volume), volume.min_in_sync), (vec!["s2", "s3"], 1));
     assert!(is_audited(&client, "set-replica-count db1 to 2").await);
-    client.set_cordoned("s1", false).await.unwrap();
+    client.send(calls::set_cordoned("s1", false)).await.unwrap();
     for _ in 0..2 {
         assert_eq!(nodes(&set("db1", 3).await.unwrap()), ["s1", "s2", "s3"]);
     }
@@ -137,16 +176,18 @@ async fn replica_count_changes_with_its_min_in_sync() {
         min_in_sync: Some(2),
         ..VolumeChange::default()
     };
-    client.change_volume("db2", &explicit).await.unwrap();
+    client.send(calls::change_volume("db2", &explicit)).await.unwrap();
     assert_eq!(set("db2", 2).await.unwrap().min_in_sync, 2);
     let error = set("db2", 1).await.unwrap_err();
     assert!(
         problem(&error).remedy.ends_with("--replicas 1 --min-in-sync 1"),
         "{error:?}"
     );
-    let mut both = ReplicaCountChange::new(1);
-    both.min_in_sync = Some(1);
-    let volume = client.set_replica_count("db2", &both).await.unwrap();
+    let both = ReplicaCountChange {
+        replicas: 1,
+        min_in_sync: Some(1),
+    };
+    let volume = client.send(calls::set_replica_count("db2", &both)).await.unwrap();
     assert_eq!((volume.replicas.len(), volume.min_in_sync), (1, 1));
     controllers.remove(0).running.stop().await;
 }
@@ -157,8 +198,8 @@ async fn changed_class_reaches_a_volume_when_it_is_applied_again() {
     let client = controllers[0].client();
     let _satellites = storage(&controllers, 3).await;
     let gold: ClassSpec =
-        serde_json::from_str(r#"{"name": "gold", "pool": "sp01", "scrub_days": 7}"#).unwrap();
-    let revision = client.create_class(&gold).await.unwrap().revision;
+        serde_json::from_str(r#"{"name": "gold", "replicas": 2, "pool": "sp01", "scrub_days": 7}"#).unwrap();
+    let revision = client.send(calls::create_class(&gold)).await.unwrap().revision;
     let of_gold = |name| VolumeSpec {
         class: Some("gold".into()),
         ..spec(name)
@@ -169,22 +210,29 @@ async fn changed_class_reaches_a_volume_when_it_is_applied_again() {
     let tagged = change(r#"{"replicas": 3, "tags": ["nvme"]}"#);
     assert_eq!(
         client
-            .plan_class_change("gold", &tagged)
+            .send(calls::change_class("gold", &tagged).dry_run())
             .await
             .unwrap()
             .steps
             .len(),
         2
     );
-    let class = client.change_class("gold", &tagged).await.unwrap().spec;
+    let class = client
+        .send(calls::change_class("gold", &tagged))
+        .await
+        .unwrap()
+        .spec;
     assert_eq!(
         (class.replicas, class.pool.as_deref(), class.scrub_days),
         (3, Some("sp01"), Some(7))
     );
     assert!(is_audited(&client, "change-class gold").await);
-    let error = client.create_volume(&of_gold("db2")).await.unwrap_err();
+    let error = client
+        .send(calls::create_volume(&of_gold("db2")))
+        .await
+        .unwrap_err();
     assert!(problem(&error).detail.contains("tag nvme"), "{error:?}");
-    let drain = client.plan(&Wish::DrainNode { name: "s1" }).await.unwrap();
+    let drain = client.send(calls::drain_node("s1").dry_run()).await.unwrap();
     assert!(
         drain.steps[0].contains("from s1 to s3"),
         "db1 keeps its rules: {drain:?}"
@@ -198,12 +246,12 @@ async fn changed_class_reaches_a_volume_when_it_is_applied_again() {
     let response = stale.body(r#"{"replicas": 1}"#).send().await.unwrap();
     assert_eq!(response.status(), StatusCode::PRECONDITION_FAILED);
     let error = client
-        .change_class("gold", &change(r#"{"transport": "iscsi"}"#))
+        .send(calls::change_class("gold", &change(r#"{"transport": "iscsi"}"#)))
         .await;
     assert_eq!(problem(&error.unwrap_err()).status, 422);
 
     let timeouts = async |json| {
-        let class = client.change_class("gold", &change(json)).await;
+        let class = client.send(calls::change_class("gold", &change(json))).await;
         class.map(|class| (class.spec.silence_timeout_ms, class.spec.request_timeout_ms))
     };
     let error = timeouts(r#"{"silence_timeout_ms": 8000}"#).await.unwrap_err();
@@ -217,7 +265,11 @@ async fn changed_class_reaches_a_volume_when_it_is_applied_again() {
     }
 
     let cleared = change(r#"{"tags": [], "pool": "", "scrub_days": null}"#);
-    let class = client.change_class("gold", &cleared).await.unwrap().spec;
+    let class = client
+        .send(calls::change_class("gold", &cleared))
+        .await
+        .unwrap()
+        .spec;
     assert_eq!((class.tags.len(), class.pool, class.scrub_days), (0, None, None));
     assert_eq!(client.volume("db1").await.unwrap().replicas.len(), 2);
     let apply = VolumeChange {
@@ -225,7 +277,12 @@ async fn changed_class_reaches_a_volume_when_it_is_applied_again() {
         ..VolumeChange::default()
     };
     assert_eq!(
-        client.change_volume("db1", &apply).await.unwrap().replicas.len(),
+        client
+            .send(calls::change_volume("db1", &apply))
+            .await
+            .unwrap()
+            .replicas
+            .len(),
         3
     );
     controllers.remove(0).running.stop().await;

@@ -154,12 +154,10 @@ fn action(random: &mut Random, index: u64) -> Action {
             },
             replaces: (random.below(2) == 0).then_some(ReplicaId(0)),
         }),
-        // Raise the feature version at a random point in the log.
-        16 if random.below(4) == 0 => Action::RaiseFeatureVersion {
-            to: stor_catalogue::feature_version::NEWEST,
-        },
         // Rare, because a new timeline locks all volumes.
         14 if random.below(4) == 0 => Action::BeginTimeline(NewTimeline {
+            holds_access: false,
+            first_number: None,
             holds_requests: true,
             id: Uuid::from_u128(u128::from(index)),
             backup_index: index,
@@ -194,9 +192,14 @@ fn action(random: &mut Random, index: u64) -> Action {
 
 fn log(seed: u64) -> Vec<Command> {
     let mut random = Random::of(seed);
-    let mut actions = vec![Action::InitCluster {
-        id: Uuid::from_u128(1),
-    }];
+    let mut actions = vec![
+        Action::InitCluster {
+            id: Uuid::from_u128(1),
+        },
+        Action::RaiseFeatureVersion {
+            to: stor_catalogue::feature_version::NEWEST,
+        },
+    ];
     for number in 0..3 {
         actions.push(Action::RegisterNode(StoredNodeSpec {
             name: format!("s{number}"),

@@ -2,6 +2,7 @@
 //! healthy copies throughout, so only the responses to the probes decide.
 
 use serde_json::json;
+use stor_api::calls;
 use stor_api::maintenance::PoolReplacement;
 use stor_api::objects::OrphanRemoval;
 use stor_catalogue::Action;
@@ -10,8 +11,7 @@ use stor_catalogue::schedule::{self, ScheduleRun, StartScheduleRun};
 use stor_catalogue::snapshot::{self, CreateSnapshots, NewSnapshot, SnapshotFilter, SnapshotPhase};
 use stor_catalogue::volume::{self, Volume};
 use stor_cluster::cluster::ReadView;
-use stor_proto::Features;
-use stor_proto::satellite::StatusKey;
+use stor_proto::satellite::{ProbeResponse, StatusKey};
 use stor_replication::ids::SnapshotId;
 use stor_replication::volume_row::Change;
 use tempfile::TempDir;
@@ -33,21 +33,12 @@ impl Fixture {
         let (root, mut controllers) = cluster(1).await;
         let satellites = storage(&controllers, 2).await;
         let leader = controllers.remove(0);
-        let (shared, client) = (leader.running.cluster(), leader.client());
-        for (node, satellite) in ["s1", "s2"].into_iter().zip(&satellites) {
-            let features = Features::REPLICA_PROBE.bits() | Features::POOL_REPLACEMENT.bits();
-            satellite.state.lock().unwrap().hello.features |= features;
-            shared.sessions.close(node);
-            until("the node has announced its new features", async || {
-                let observed = shared.observed.snapshot();
-                observed
-                    .node(node)
-                    .is_some_and(|report| report.features.contains(Features::REPLICA_PROBE))
-            })
-            .await;
+        let client = leader.client();
+        for satellite in &satellites {
+            satellite.state.lock().unwrap().confirmed = Some(ProbeResponse::default());
         }
-        client.create_volume(&spec("db1")).await.unwrap();
-        client.attach("db1", &on("s2")).await.unwrap();
+        client.send(calls::create_volume(&spec("db1"))).await.unwrap();
+        client.send(calls::attach("db1", &on("s2"))).await.unwrap();
         Self {
             leader,
             satellites,
@@ -107,7 +98,8 @@ impl Fixture {
     fn confirm(&self, satellite: usize, snapshot: Option<SnapshotId>) {
         let satellite = &self.satellites[satellite];
         let replica = satellite.desired().replicas[0].replica;
-        let confirmed = &mut satellite.state.lock().unwrap().confirmed;
+        let mut state = satellite.state.lock().unwrap();
+        let confirmed = state.confirmed.get_or_insert_default();
         confirmed.replicas = vec![replica];
         confirmed.snapshots.extend(snapshot.map(|id| StatusKey {
             snapshot_id: id.to_string(),
@@ -123,7 +115,11 @@ async fn orphan_of_a_volume_is_kept_until_a_replica_is_confirmed() {
     let (client, id) = (fixture.leader.client(), fixture.volume().await.row.volume);
     let remove = async |name: String| {
         client
-            .remove_orphans("sp01", "s1", &OrphanRemoval { names: vec![name] })
+            .send(calls::remove_orphans(
+                "sp01",
+                "s1",
+                &OrphanRemoval { names: vec![name] },
+            ))
             .await
     };
     for name in [format!("{id}/7.data"), format!("stor.{id}.7")] {
@@ -164,7 +160,12 @@ async fn pool_is_not_replaced_until_its_snapshot_is_confirmed_elsewhere() {
     .await;
     let replace = async || {
         client
-            .replace_pool("sp01", "s1", &PoolReplacement::default(), false)
+            .send(calls::replace_pool(
+                "sp01",
+                "s1",
+                &PoolReplacement::default(),
+                false,
+            ))
             .await
     };
 
@@ -202,7 +203,7 @@ async fn retention_keeps_old_snapshots_until_the_newest_is_confirmed() {
     fixture
         .leader
         .client()
-        .create_schedule(&serde_json::from_value(request).unwrap())
+        .send(calls::create_schedule(&serde_json::from_value(request).unwrap()))
         .await
         .unwrap();
     let schedule = schedule::schedules(fixture.view().await.rows()).await.unwrap()[0].id;

@@ -11,9 +11,9 @@ use stor_proto::satellite::satellites_client::SatellitesClient;
 use stor_proto::satellite::{
     ChangeView, ChangedBlocks, CheckRequest, CheckResponse, Desired, Detach, Disk, DiskIdentity,
     EngineActivity, EngineState, EngineStatus, FromController, FromSatellite, GatewayStatus, Hello, Orphan,
-    PoolStatus, ProbeResponse, ReplicaState, ReplicaStatus, Reply, Request, SnapshotReplicaStatus, Status,
-    Stored, TargetState, TargetStatus, TransportProbe, TrustUpdate, change_view, from_controller,
-    from_satellite, request,
+    PoolStatus, ProbeResponse, ReplicaState, ReplicaStatus, Reply, Request, ScanResponse,
+    SnapshotReplicaState, SnapshotReplicaStatus, Status, StatusKey, Stored, TargetState, TargetStatus,
+    TransportProbe, TrustUpdate, change_view, from_controller, from_satellite, request,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
@@ -61,8 +61,8 @@ pub(crate) struct FakeState {
     pub(crate) occupant: String,
     /// The last node check that the leader requested.
     pub(crate) check_request: Option<CheckRequest>,
-    /// The copies that the node confirms when the removal guard asks.
-    pub(crate) confirmed: ProbeResponse,
+    /// The copies that the node confirms when the removal guard asks. By default, those that it reports.
+    pub(crate) confirmed: Option<ProbeResponse>,
     /// If not empty, the storage of every pool has failed with this error.
     pub(crate) pool_error: String,
     /// The `Hello` message that starts a session.
@@ -196,13 +196,10 @@ pub(crate) fn hello(name: &str) -> Hello {
     Hello {
         protocol: 1,
         node: name.into(),
-        version: "0.1.0".into(),
+        version: env!("CARGO_PKG_VERSION").into(),
         boot_id: "b".into(),
         // Storage nodes get deltas, and the others whole states.
-        features: stor_proto::Features::BACKUPS.bits()
-            | stor_proto::Features::MIRRORS.bits()
-            | stor_proto::Features::TRANSFERS.bits()
-            | stor_proto::Features::NODE_CHECK.bits()
+        features: stor_proto::Features::PREVIOUS_RELEASE.bits()
             | if name.starts_with('s') {
                 stor_proto::Features::DELTAS.bits()
             } else {
@@ -332,18 +329,46 @@ fn handle_message(
             return Some(from_satellite::Kind::RemoteResponse(remote_response(&request)));
         }
         from_controller::Kind::ProbeRequest(request) => {
-            let mut response = state.lock().unwrap().confirmed.clone();
+            let confirmed = state.lock().unwrap().confirmed.clone();
+            let mut response =
+                confirmed.unwrap_or_else(|| reported_copies(&status(state).0, &request.volume_id));
             response.id = request.id;
             return Some(from_satellite::Kind::ProbeResponse(response));
         }
+        from_controller::Kind::ScanRequest(request) => {
+            let (id, disks) = (request.id, status(state).0.disks);
+            return Some(from_satellite::Kind::ScanResponse(ScanResponse { id, disks }));
+        }
         from_controller::Kind::RemoveOrphans(_)
         | from_controller::Kind::ResyncNow(_)
-        | from_controller::Kind::ScanRequest(_)
         | from_controller::Kind::FindChangedBlocks(_)
         | from_controller::Kind::ChunkRequest(_)
         | from_controller::Kind::BackupJobs(_) => {}
     }
     None
+}
+
+/// The replicas and snapshot replicas of a volume that a status shows as usable.
+fn reported_copies(status: &Status, volume_id: &str) -> ProbeResponse {
+    let replicas = status
+        .replicas
+        .iter()
+        .filter(|one| one.volume_id == volume_id && one.state() == ReplicaState::Ready);
+    let snapshots = status
+        .snapshots
+        .iter()
+        .filter(|one| one.state() == SnapshotReplicaState::Present);
+    ProbeResponse {
+        id: 0,
+        replicas: replicas.map(|one| one.replica).collect(),
+        snapshots: snapshots
+            .map(|one| StatusKey {
+                snapshot_id: one.snapshot_id.clone(),
+                replica: one.replica,
+                ..StatusKey::default()
+            })
+            .collect(),
+    }
 }
 
 /// Builds the node's status report, and the detach requests for the engines that must stop.

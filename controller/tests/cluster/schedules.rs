@@ -31,31 +31,54 @@ async fn schedule_is_validated_created_and_deleted() {
         (json!({"selector": {"tier": ""}}), "no valid value"),
         (json!({"selector": {}, "volume": "db9"}), "volume db9 not found"),
     ] {
-        let error = client.create_schedule(&spec(&changes)).await.unwrap_err();
+        let error = client
+            .send(calls::create_schedule(&spec(&changes)))
+            .await
+            .unwrap_err();
         assert!(
             error.problem().unwrap().title.contains(expected),
             "{changes}: {error:?}"
         );
     }
     let valid = spec(&json!({}));
-    assert_eq!(client.plan_schedule(&valid).await.unwrap().steps.len(), 1);
+    assert_eq!(
+        client
+            .send(calls::create_schedule(&valid).dry_run())
+            .await
+            .unwrap()
+            .steps
+            .len(),
+        1
+    );
     assert!(client.schedules().await.unwrap().is_empty());
-    let created = client.create_schedule(&valid).await.unwrap();
+    let created = client.send(calls::create_schedule(&valid)).await.unwrap();
     assert_eq!(
         (created.cron.as_str(), created.state),
-        ("0 2 1 1 *", ScheduleState::Ready)
+        ("0 2 1 1 *", ScheduleState::Empty)
     );
     assert_eq!(
-        client.create_schedule(&valid).await.unwrap().revision,
+        client
+            .send(calls::create_schedule(&valid))
+            .await
+            .unwrap()
+            .revision,
         created.revision
     );
-    assert!(client.create_schedule(&spec(&json!({"keep": 4}))).await.is_err());
+    assert!(
+        client
+            .send(calls::create_schedule(&spec(&json!({"keep": 4}))))
+            .await
+            .is_err()
+    );
     let audit = client.audit().await.unwrap();
     assert!(audit.iter().any(|entry| entry.change == "create-schedule yearly"));
 
-    client.plan_schedule_deletion("yearly").await.unwrap();
+    client
+        .send(calls::delete_schedule("yearly").dry_run())
+        .await
+        .unwrap();
     assert_eq!(client.schedules().await.unwrap().len(), 1);
-    client.delete_schedule("yearly").await.unwrap();
+    client.send(calls::delete_schedule("yearly")).await.unwrap();
     assert!(client.schedule("yearly").await.is_err());
 }
 
@@ -68,10 +91,10 @@ async fn change_is_validated_and_keeps_the_other_settings() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let created = client
-        .create_schedule(&spec(&json!({"group": true})))
+        .send(calls::create_schedule(&spec(&json!({"group": true}))))
         .await
         .unwrap();
-    assert_eq!(created.effective_state(), ScheduleState::Empty);
+    assert_eq!(created.state, ScheduleState::Empty);
     for (fields, expected) in [
         (json!({"cron": "0 2 30 2 *"}), "matches no date"),
         (json!({"time_zone": "Europe/Atlantis"}), "time zone"),
@@ -102,14 +125,7 @@ async fn change_is_validated_and_keeps_the_other_settings() {
     };
     assert_eq!(pause(created.revision).await.status(), 412);
     let paused: Value = pause(changed.revision).await.json().await.unwrap();
-    assert_eq!(
-        paused["state"], "ready",
-        "release 0.2.0 knows no other idle state"
-    );
-    assert_eq!(
-        client.schedule("yearly").await.unwrap().effective_state(),
-        ScheduleState::Paused
-    );
+    assert_eq!(paused["state"], "paused");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,15 +137,18 @@ async fn operator_runs_and_changes_every_schedule_but_that_of_the_catalogue() {
         controllers[0].url(),
         &token(&admin, "op", TokenRole::Operator).await,
     );
-    admin.create_volume(&crate::volumes::spec("db1")).await.unwrap();
+    admin
+        .send(calls::create_volume(&crate::volumes::spec("db1")))
+        .await
+        .unwrap();
     let remote = json!({"name": "r", "url": "file:///backups", "passphrase": "a long enough passphrase"});
     admin
-        .create_remote(&serde_json::from_value(remote).unwrap())
+        .send(calls::create_remote(&serde_json::from_value(remote).unwrap()))
         .await
         .unwrap();
     let catalogue = json!({"name": "cat", "selector": {}, "catalogue": true, "remote": "r"});
     for fields in [catalogue, json!({"paused": true})] {
-        admin.create_schedule(&spec(&fields)).await.unwrap();
+        admin.send(calls::create_schedule(&spec(&fields))).await.unwrap();
     }
     for (client, call, status) in [
         (&operator, change("cat", json!({"paused": true})), 403),

@@ -1,5 +1,6 @@
 //! Tests of scheduled scrubs.
 
+use stor_api::calls;
 use stor_catalogue::volume::{NewVolume, Placement, StoredVolumeSpec};
 use stor_catalogue::{Action, Command};
 use stor_replication::ids::{Lineage, VolumeId};
@@ -43,7 +44,7 @@ async fn volume_overdue_for_a_scrub_is_scrubbed_automatically() {
     };
     let raft = &controllers[0].running.cluster().raft;
     raft.propose_within(command, TEST_TIMEOUT).await.unwrap().unwrap();
-    client.create_volume(&spec("young")).await.unwrap();
+    client.send(calls::create_volume(&spec("young"))).await.unwrap();
     let started = async || {
         let events = client.events(0).await.unwrap().into_iter();
         let started = events.filter(|event| event.kind == "scrub-started");

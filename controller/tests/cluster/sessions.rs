@@ -4,6 +4,7 @@ mod attach_tokens;
 mod duplicates;
 mod node_address;
 
+use stor_api::calls;
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{NodeKind, PoolSpec, ReplicaState, VolumeState};
 use stor_pki::{Credentials, Identity, Trust};
@@ -68,7 +69,10 @@ async fn unregistered_node_is_rejected_with_a_remedy() {
     let status = unregistered.state.lock().unwrap().rejection.clone().unwrap();
     assert!(status.message().contains("storctl node create s7"), "{status:?}");
     let client = controllers[0].client();
-    client.create_node(&node("s7", NodeKind::Storage)).await.unwrap();
+    client
+        .send(calls::create_node(&node("s7", NodeKind::Storage)))
+        .await
+        .unwrap();
     until("the old certificate is rejected for the new node", async || {
         let rejection = unregistered.state.lock().unwrap().rejection.clone();
         rejection.is_some_and(|status| status.message().contains("storctl node token s7"))
@@ -81,7 +85,7 @@ async fn unregistered_node_is_rejected_with_a_remedy() {
     })
     .await;
     assert!(unregistered.state.lock().unwrap().desired.is_none());
-    client.delete_node("s7", false).await.unwrap();
+    client.send(calls::delete_node("s7", false)).await.unwrap();
     for controller in controllers {
         controller.running.stop().await;
     }
@@ -91,7 +95,10 @@ async fn unregistered_node_is_rejected_with_a_remedy() {
 async fn follower_redirects_a_satellite_to_the_leader() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
-    client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
+    client
+        .send(calls::create_node(&node("s1", NodeKind::Storage)))
+        .await
+        .unwrap();
     let trust = trust(&client, &[controllers[2].peer], "s1").await;
     let first = Satellite::start("s1", vec![controllers[2].peer], trust);
     until("the satellite has found the leader", async || {
@@ -166,7 +173,7 @@ async fn desired_pool_carries_the_reported_disk_identity() {
         ..pool("s1")
     };
     // A satellite that reports no disk fingerprint could not verify that the disk is unchanged.
-    let error = client.create_pool(&pool_spec).await.unwrap_err();
+    let error = client.send(calls::create_pool(&pool_spec)).await.unwrap_err();
     assert!(error.to_string().contains("has a signature"), "{error}");
     let disk_versions = async || {
         let disks = client.disks(&Filter::default()).await.unwrap();
@@ -180,13 +187,13 @@ async fn desired_pool_carries_the_reported_disk_identity() {
         })
         .await;
     }
-    let changed = client.create_pool(&pool_spec).await.unwrap_err();
+    let changed = client.send(calls::create_pool(&pool_spec)).await.unwrap_err();
     assert!(
         matches!(&changed, Error::Conflict(problem) if problem.kind.ends_with("disk-changed")),
         "{changed:?}"
     );
     pool_spec.shown = disk_versions().await;
-    client.create_pool(&pool_spec).await.unwrap();
+    client.send(calls::create_pool(&pool_spec)).await.unwrap();
     let desired_pool = || {
         let pools = satellites[0].desired().pools;
         pools.into_iter().find(|pool| pool.name == "sp02")
@@ -227,7 +234,11 @@ async fn satellite_receives_changes_to_the_controller_list() {
     })
     .await;
     let sessions = satellite.state.lock().unwrap().sessions;
-    controllers[0].client().remove_controller("c3").await.unwrap();
+    controllers[0]
+        .client()
+        .send(calls::remove_controller("c3"))
+        .await
+        .unwrap();
     let mut remaining = [0, 1].map(|n: usize| format!("https://{}", controllers[n].peer));
     remaining.sort();
     until("the satellite has received the new list", async || {
@@ -248,8 +259,8 @@ async fn engine_view_changes_return_their_outcomes() {
     let client = controllers[0].client();
     let satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
-    client.create_volume(&spec("db1")).await.unwrap();
-    client.attach("db1", &on("k1")).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     let id = client.volume("db1").await.unwrap().id;
 
     let remove = |config| {
@@ -342,11 +353,11 @@ async fn offline_resync_runs_and_yields_to_a_user_attach() {
     let client = controllers[0].client();
     let satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
-    client.create_volume(&spec("db1")).await.unwrap();
-    client.attach("db1", &on("k1")).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     let id = client.volume("db1").await.unwrap().id;
     // The engine is fenced without a clean detach, so the replicas may differ.
-    client.detach("db1", "k1", true).await.unwrap();
+    client.send(calls::detach("db1", "k1", true)).await.unwrap();
     let resyncing = || {
         satellites[0]
             .desired()
@@ -381,10 +392,10 @@ async fn offline_resync_runs_and_yields_to_a_user_attach() {
     })
     .await;
 
-    client.attach("db1", &on("k1")).await.unwrap();
-    client.detach("db1", "k1", true).await.unwrap();
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
+    client.send(calls::detach("db1", "k1", true)).await.unwrap();
     until("s1 runs another offline resync", async || resyncing()).await;
-    let attachment = client.attach("db1", &on("k1")).await.unwrap();
+    let attachment = client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     assert_eq!(attachment.node, "k1", "a user attach preempts the resync");
     until("the resync engine has stopped", async || !resyncing()).await;
     for controller in controllers {
@@ -398,20 +409,20 @@ async fn volume_with_data_newer_than_the_catalogue_is_locked() {
     let client = controllers[0].client();
     let satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
-    let id = client.create_volume(&spec("db1")).await.unwrap().id;
+    let id = client.send(calls::create_volume(&spec("db1"))).await.unwrap().id;
     satellites[1].state.lock().unwrap().stored_epoch = 7;
     until("the stale catalogue is detected", async || {
         let checks = client.status().await.unwrap().checks;
         checks.iter().any(|check| check.code == "CATALOGUE_BEHIND")
     })
     .await;
-    match client.attach("db1", &on("k1")).await.unwrap_err() {
+    match client.send(calls::attach("db1", &on("k1"))).await.unwrap_err() {
         Error::Conflict(problem) => assert_eq!(problem.code(), "catalogue-behind"),
         other => panic!("{other:?}"),
     }
     satellites[1].state.lock().unwrap().stored_epoch = 0;
     until("the volume can be attached again", async || {
-        client.attach("db1", &on("k1")).await.is_ok()
+        client.send(calls::attach("db1", &on("k1"))).await.is_ok()
     })
     .await;
     // The controller also does not advance to an epoch that may already be in use.

@@ -4,23 +4,23 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use axum::extract::Request;
+use stor_api::calls;
 use stor_api::client::Error;
-use stor_api::objects::{Identity, TokenRequest, TokenRole, TokenSpec};
+use stor_api::objects::{Identity, TokenRole, TokenSpec};
 use stor_rest::ApiListener;
 use stor_rest::in_process::Api;
 
 use crate::controllers::{Controller, cluster, http_client};
 
-fn request(name: &str, networks: &[&str]) -> TokenRequest {
-    let mut request = TokenRequest::from(TokenSpec {
+fn request(name: &str, networks: &[&str]) -> TokenSpec {
+    TokenSpec {
         name: name.into(),
         role: TokenRole::Viewer,
         days: None,
         tenant: None,
         nonce: None,
-    });
-    request.networks = networks.iter().map(|one| (*one).to_owned()).collect();
-    request
+        networks: networks.iter().map(|one| (*one).to_owned()).collect(),
+    }
 }
 
 /// Starts an in-process client of a controller's API. It responds with the caller's name, or with the problem.
@@ -64,7 +64,7 @@ async fn source_network_changes_apply_immediately_on_a_follower() {
     let is_denied = |text: String| text.starts_with("401 ") && text.contains("--network");
 
     admin
-        .create_token_with(&request("wide", &["127.0.1.0/24"]))
+        .create_token(&request("wide", &["127.0.1.0/24"]))
         .await
         .unwrap();
     assert_eq!(caller("127.0.1.5").await, "wide");
@@ -73,14 +73,14 @@ async fn source_network_changes_apply_immediately_on_a_follower() {
     assert_eq!(get_from("127.0.1.5", &native).await.status(), 401);
 
     admin
-        .create_token_with(&request("host", &["127.0.1.5"]))
+        .create_token(&request("host", &["127.0.1.5"]))
         .await
         .unwrap();
     assert_eq!(caller("127.0.1.5").await, "host");
     assert_eq!(caller("127.0.1.6").await, "wide");
-    admin.delete_token("host").await.unwrap();
+    admin.send(calls::delete_token("host")).await.unwrap();
     assert_eq!(caller("127.0.1.5").await, "wide");
-    admin.delete_token("wide").await.unwrap();
+    admin.send(calls::delete_token("wide")).await.unwrap();
     assert!(is_denied(caller("127.0.1.5").await));
     for controller in controllers {
         controller.running.stop().await;
@@ -92,18 +92,17 @@ async fn source_networks_are_validated_and_listed() {
     let (_root, mut controllers) = cluster(1).await;
     let admin = controllers[0].client();
     let spellings = request("a", &["FD00::/64", "10.0.0.7", "10.0.0.7/32"]);
-    admin.create_token_with(&spellings).await.unwrap();
-    let taken = admin.create_token_with(&request("b", &["::ffff:10.0.0.7"])).await;
+    admin.create_token(&spellings).await.unwrap();
+    let taken = admin.create_token(&request("b", &["::ffff:10.0.0.7"])).await;
     assert!(matches!(taken, Err(Error::Conflict(_))), "{taken:?}");
     let many: Vec<String> = (0..33).map(|n| format!("10.1.0.{n}")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     for networks in [&["0.0.0.0/0"], &["10.0.0.7/24"], &["host"], &many[..]] {
-        let invalid = admin.create_token_with(&request("b", networks)).await;
+        let invalid = admin.create_token(&request("b", networks)).await;
         assert!(matches!(invalid, Err(Error::Invalid(_))), "{invalid:?}");
     }
-    let tokens = admin.tokens_with_details().await.unwrap();
+    let tokens = admin.tokens().await.unwrap();
     assert_eq!(tokens.len(), 1);
     assert_eq!(tokens[0].networks, ["10.0.0.7/32", "fd00::/64"]);
-    assert_eq!(admin.tokens().await.unwrap(), [tokens[0].token.clone()]);
     controllers.remove(0).running.stop().await;
 }

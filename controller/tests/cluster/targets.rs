@@ -17,14 +17,17 @@ const HOST: &str = "iqn.2026-01.com.example:h1";
 pub(crate) async fn gateway(controllers: &[Controller], name: &str) -> Satellite {
     let client = controllers[0].client();
     let peers: Vec<_> = controllers.iter().map(|one| one.peer).collect();
-    client.create_node(&node(name, NodeKind::Diskless)).await.unwrap();
+    client
+        .send(calls::create_node(&node(name, NodeKind::Diskless)))
+        .await
+        .unwrap();
     let probe = |name: &str, remedy: &str| TransportProbe {
         name: name.into(),
         available: remedy.is_empty(),
         remedy: remedy.into(),
     };
     let hello = Hello {
-        features: Features::TARGETS.bits() | Features::DELTAS.bits(),
+        features: Features::PREVIOUS_RELEASE.bits() | Features::DELTAS.bits(),
         transports: vec![probe("nbd", "")],
         ..hello(name)
     };
@@ -49,7 +52,7 @@ fn request(name: &str, nodes: &[&str]) -> Value {
 
 /// Requests a target for the volume `lun`.
 pub(crate) async fn create(client: &Client, name: &str, nodes: &[&str]) {
-    client.create_volume(&spec("lun")).await.unwrap();
+    client.send(calls::create_volume(&spec("lun"))).await.unwrap();
     until("the volume is ready", async || {
         client.volume("lun").await.unwrap().state == VolumeState::Healthy
     })
@@ -119,7 +122,7 @@ async fn target_follows_moves_drains_and_the_death_of_its_gateway() {
     client.send(calls::move_target("t", "g2")).await.unwrap();
     served_by(&client, "t", "g2").await;
     assert!(desired(&g1).is_none() && desired(&g2).unwrap().takeover);
-    client.drain_node("g2").await.unwrap();
+    client.send(calls::drain_node("g2")).await.unwrap();
     served_by(&client, "t", "g1").await;
     assert!(text(leader, "/api/v1/status").await.contains("TARGET_NO_STANDBY"));
     assert!(!text(leader, "/api/v1/events").await.contains("volume-fenced"));
@@ -148,7 +151,7 @@ async fn target_follows_moves_drains_and_the_death_of_its_gateway() {
         client.targets().await.unwrap().is_empty()
     })
     .await;
-    client.attach("lun", &on("s1")).await.unwrap();
+    client.send(calls::attach("lun", &on("s1"))).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -163,7 +166,7 @@ async fn drained_node_keeps_its_target_until_another_serves_it() {
     create(&client, "t", &["g1", "g2"]).await;
     served_by(&client, "t", "g1").await;
     g2.state.lock().unwrap().stuck = true;
-    client.drain_node("g1").await.unwrap();
+    client.send(calls::drain_node("g1")).await.unwrap();
     until("g2 starts the target", async || desired(&g2).is_some()).await;
     let is_listed = async || text(leader, "/api/v1/targets?node=g1").await.contains("lun");
     assert!(is_listed().await);
@@ -206,7 +209,7 @@ async fn failed_creation_leaves_only_its_reason() {
         ),
         (json!({"address": "192.0.2.1/24"}), "in use by node g1"),
         (json!({"address": "198.51.100.1/24"}), "in no network"),
-        (json!({"nodes": []}), "newer satellite"),
+        (json!({"nodes": []}), "not reported support for iscsi"),
         (json!({"nodes": ["g1", "g9"]}), "node g9 not found"),
         (json!({"initiators": []}), "1 to 64"),
         (

@@ -6,13 +6,14 @@
 
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
+use stor_api::calls;
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{SnapshotSpec, SnapshotsSpec, VolumeState};
 use stor_pki::{Identity, PrivateKey};
 use stor_proto::satellite::{SnapshotReady, change_view, reply};
 
 use crate::access::bearer;
-use crate::controllers::{Controller, TEST_TIMEOUT, http_client, until};
+use crate::controllers::{Controller, TEST_TIMEOUT, cluster, http_client, storage, until};
 use crate::satellite::Satellite;
 use crate::tenants::{attached, join_tenant_node, sized, tenant_token};
 
@@ -26,12 +27,18 @@ pub(crate) async fn populate_tenant(controllers: &[Controller], tenant: &str) ->
     let node = format!("node-{tenant}");
     let satellite = join_tenant_node(controllers, tenant, &node).await;
     let volume = format!("volume-{tenant}");
-    client.create_volume(&sized(&volume, GIB)).await.unwrap();
+    client
+        .send(calls::create_volume(&sized(&volume, GIB)))
+        .await
+        .unwrap();
     until("the volume is created", async || {
         client.volume(&volume).await.unwrap().state != VolumeState::Creating
     })
     .await;
-    client.attach(&volume, &attached(&node)).await.unwrap();
+    client
+        .send(calls::attach(&volume, &attached(&node)))
+        .await
+        .unwrap();
     let url = format!("{}/api/v1/annotations/volume/{volume}", controllers[0].url());
     let annotate = http_client().build().unwrap().post(url).bearer_auth(&token);
     let annotated = annotate.json(&json!({ "value": { "of": tenant } })).send().await;
@@ -42,7 +49,10 @@ pub(crate) async fn populate_tenant(controllers: &[Controller], tenant: &str) ->
         name: name.clone(),
     }];
     client
-        .create_snapshots(&SnapshotsSpec { snapshots })
+        .send(calls::create_snapshots(&SnapshotsSpec {
+            snapshots,
+            freeze: false,
+        }))
         .await
         .unwrap();
     // The leader would fail an unfinished snapshot after a minute, in the middle of a slow test.
@@ -223,11 +233,170 @@ impl BetaClient<'_> {
     }
 }
 
+/// The fields that differ between any two clusters, or tell only how busy and how full the cluster is.
+const VARYING: &[&str] = &[
+    "id",
+    "volume_id",
+    "snapshot_id",
+    "cluster_id",
+    "group",
+    "token",
+    "created",
+    "since",
+    "time",
+    "expires_at",
+    "last_seen",
+    "revision",
+    "room_bytes",
+    "free_bytes",
+    "confirmation",
+    // Its length depends on the time.
+    "history",
+];
+
+fn without_varying(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|name, _| !VARYING.contains(&name.as_str()));
+            fields.values_mut().for_each(without_varying);
+        }
+        Value::Array(items) => items.iter_mut().for_each(without_varying),
+        _ => {}
+    }
+}
+
+/// The answers that beta gets to every request, with its own names, guessed ones and hostile ones.
+async fn answers(has_alpha_objects: bool) -> Vec<String> {
+    let (_root, controllers) = cluster(1).await;
+    let (admin, _satellites) = (controllers[0].client(), storage(&controllers, 2).await);
+    let (token, _node) = populate_tenant(&controllers, "beta").await;
+    let class = serde_json::from_value(json!({ "name": "class-beta", "replicas": 2 })).unwrap();
+    admin.send(calls::create_class(&class)).await.unwrap();
+    let _alphas_node = if has_alpha_objects {
+        let (_, node) = populate_tenant(&controllers, "alpha").await;
+        let of_class =
+            json!({ "name": "alpha.more", "size_bytes": GIB, "class": "class-beta", "tenant": "alpha" });
+        admin
+            .send(calls::create_volume(&serde_json::from_value(of_class).unwrap()))
+            .await
+            .unwrap();
+        let schedule = json!({ "name": "nightly", "cron": "0 0 1 1 *", "keep": 1, "volume": "alpha.more" });
+        admin
+            .send(calls::create_schedule(&serde_json::from_value(schedule).unwrap()))
+            .await
+            .unwrap();
+        Some(node)
+    } else {
+        tenant_token(&controllers, "alpha", 5, 10 * GIB).await;
+        None
+    };
+    let client = BetaClient {
+        http: http_client().build().unwrap(),
+        url: controllers[0].url(),
+        token: &token,
+    };
+    let document = serde_json::to_value(stor_rest::openapi()).unwrap();
+    let mut answers = Vec::new();
+    for operation in
+        operations(&document).filter(|one| one.definition.get("security").is_some() && one.is_for_tenants())
+    {
+        let dry = if operation.method == Method::GET {
+            ""
+        } else {
+            "?dry_run=true"
+        };
+        let mut requests = Vec::new();
+        for (in_path, in_body) in [
+            ("beta", "beta"),
+            ("alpha", "alpha"),
+            ("beta", "alpha"),
+            ("%27%20OR%201=1--", ".."),
+        ] {
+            requests.push((operation.path(in_path), operation.body(in_body)));
+        }
+        for guess in ["alpha.more", "alpha.free", "alpha.more/..", "%"] {
+            // The guess as the name of a new object, and of an old one.
+            let body = operation.body("beta").map(|body| {
+                let names = ["copy-beta", "more-beta", "renamed-beta"].iter();
+                let text = names.fold(body.to_string(), |text, name| text.replace(name, guess));
+                serde_json::from_str(&text.replace(r#""replicas":5"#, r#""replicas":1"#)).unwrap()
+            });
+            let path = operation.path("beta");
+            requests.extend([
+                (
+                    path.replace("volume-beta", &guess.replace('%', "%25")),
+                    body.clone(),
+                ),
+                (path, body),
+            ]);
+        }
+        if operation.body("beta") == Some(json!({ "size_bytes": 2 * GIB })) {
+            requests.push((
+                operation.path("beta"),
+                Some(json!({ "properties": { "stor/schedule": "nightly" } })),
+            ));
+        }
+        for (path, body) in requests {
+            // A name without a prefix is free for any tenant, so its answer may tell that it is taken.
+            if operation.definition["operationId"] == "annotations_set" && path.ends_with("volume-alpha") {
+                continue;
+            }
+            let (status, text) = client
+                .send(&operation.method, &format!("{path}{dry}"), body.as_ref())
+                .await;
+            let mut answer = serde_json::from_str(&text).unwrap_or(Value::String(text));
+            without_varying(&mut answer);
+            answers.push(format!(
+                "{} {path} {}: {status} {answer}",
+                operation.method,
+                json!(body)
+            ));
+        }
+    }
+    for controller in controllers {
+        controller.running.stop().await;
+    }
+    answers
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_answer_depends_on_the_objects_of_another_tenant() {
+    let (alone, beside) = tokio::join!(Box::pin(answers(false)), Box::pin(answers(true)));
+    assert!(
+        alone.len() == beside.len() && alone.len() > 500,
+        "{}",
+        alone.len()
+    );
+    let pairs = alone.iter().zip(&beside).filter(|(one, other)| one != other);
+    let different: Vec<_> = pairs.map(|(one, other)| format!("{one}\n{other}\n")).collect();
+    assert!(different.is_empty(), "{}", different.join("\n"));
+    let takes_prefix = |one: &&String| one.contains(r#""name":"alpha.free""#) && one.contains(": 200 OK");
+    assert_eq!(alone.iter().find(takes_prefix), None);
+}
+
+fn operations(document: &Value) -> impl Iterator<Item = Operation<'_>> {
+    document["paths"]
+        .as_object()
+        .unwrap()
+        .iter()
+        .flat_map(|(path, methods)| {
+            methods
+                .as_object()
+                .unwrap()
+                .iter()
+                .map(move |(method, definition)| Operation {
+                    method: Method::from_bytes(method.to_uppercase().as_bytes()).unwrap(),
+                    path,
+                    definition,
+                })
+        })
+}
+
 /// Calls every operation as beta, once for alpha's objects and once for omega's, and asserts that alpha's are
 /// invisible.
 pub(crate) async fn assert_isolated(controllers: &[Controller], alpha: &str, beta: &str) {
     let admin = controllers[0].client();
-    let join = admin.tenant_join_token("alpha").await.unwrap();
+    let join = admin.send(calls::tenant_join_token("alpha")).await.unwrap();
     let alpha = bearer(controllers[0].url(), alpha);
     let before = owned(&alpha, "alpha").await;
     let client = BetaClient {
@@ -238,16 +407,8 @@ pub(crate) async fn assert_isolated(controllers: &[Controller], alpha: &str, bet
 
     let document = serde_json::to_value(stor_rest::openapi()).unwrap();
     let mut hidden = 0;
-    for (path, methods) in document["paths"].as_object().unwrap() {
-        for (method, definition) in methods.as_object().unwrap() {
-            let method = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
-            let operation = Operation {
-                method,
-                path,
-                definition,
-            };
-            hidden += usize::from(client.check_operation(&operation).await);
-        }
+    for operation in operations(&document) {
+        hidden += usize::from(client.check_operation(&operation).await);
     }
     assert!(hidden > 20, "{hidden}");
     // The leader's public metrics must not mention the tenant.

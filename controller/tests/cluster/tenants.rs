@@ -3,15 +3,16 @@
 
 use std::net::SocketAddr;
 
+use stor_api::calls;
 use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::{
-    AttachmentSpec, Checksums, Health, NodeKind, NodeSpec, TenantChange, TenantSpec, TokenRole, TokenSpec,
-    VolumeChange, VolumeRequest, VolumeSpec,
+    AttachmentSpec, Health, NodeKind, TenantChange, TenantSpec, TokenRole, TokenSpec, VolumeChange,
+    VolumeSpec,
 };
 use stor_pki::{Identity, PrivateKey, Trust};
 
 use crate::access::bearer;
-use crate::controllers::{Controller, TEST_TIMEOUT, cluster, node, online, storage, trust, until};
+use crate::controllers::{Controller, TEST_TIMEOUT, cluster, node, online, storage, until};
 use crate::satellite::Satellite;
 use crate::tenant_isolation;
 use crate::volumes::spec;
@@ -35,13 +36,14 @@ pub(crate) async fn tenant_token(controllers: &[Controller], name: &str, volumes
         quota_volumes: Some(volumes),
         quota_snapshots: None,
     };
-    admin.create_tenant(&spec).await.unwrap();
+    admin.send(calls::create_tenant(&spec)).await.unwrap();
     let token = TokenSpec {
         name: name.into(),
         role: TokenRole::Tenant,
         days: None,
         tenant: Some(name.into()),
         nonce: None,
+        networks: Vec::new(),
     };
     admin.create_token(&token).await.unwrap().token
 }
@@ -50,7 +52,7 @@ pub(crate) async fn tenant_token(controllers: &[Controller], name: &str, volumes
 pub(crate) async fn join_tenant_node(controllers: &[Controller], tenant: &str, name: &str) -> Satellite {
     let admin = controllers[0].client();
     let token = admin
-        .tenant_join_token(tenant)
+        .send(calls::tenant_join_token(tenant))
         .await
         .unwrap()
         .token
@@ -90,7 +92,10 @@ async fn tenants_cannot_see_each_others_objects() {
     let (token_b, _node_b) = tenant_isolation::populate_tenant(&controllers, "beta").await;
     let a = bearer(controllers[1].url(), &token_a);
     let b = bearer(controllers[1].url(), &token_b);
-    admin.create_volume(&sized("own", GIB)).await.unwrap();
+    admin
+        .send(calls::create_volume(&sized("own", GIB)))
+        .await
+        .unwrap();
     let admin_view = admin.volume("volume-alpha").await.unwrap();
     assert_eq!(admin_view.tenant.as_deref(), Some("alpha"));
 
@@ -114,11 +119,11 @@ async fn tenants_cannot_see_each_others_objects() {
     // To a tenant, a volume without a tenant is not found. The tenant only learns that the name is in use.
     assert!(matches!(b.volume("own").await, Err(Error::NotFound { .. })));
     assert!(matches!(
-        b.delete_volume("own", true).await,
+        b.send(calls::delete_volume("own", true)).await,
         Err(Error::NotFound { .. })
     ));
     for name in ["volume-alpha", "own"] {
-        let error = b.create_volume(&sized(name, GIB)).await.unwrap_err();
+        let error = b.send(calls::create_volume(&sized(name, GIB))).await.unwrap_err();
         assert!(
             error.to_string().contains("the name is already in use"),
             "{error}"
@@ -127,15 +132,19 @@ async fn tenants_cannot_see_each_others_objects() {
     // A tenant's volume cannot be attached on another tenant's node, even by an admin. A tenant can attach
     // only on its own nodes.
     assert!(matches!(
-        b.attach("volume-beta", &attached("s1")).await,
+        b.send(calls::attach("volume-beta", &attached("s1"))).await,
         Err(Error::NotFound { .. })
     ));
-    b.create_volume(&sized("idle-beta", GIB)).await.unwrap();
-    let rejection = admin.attach("idle-beta", &attached("node-alpha")).await;
+    b.send(calls::create_volume(&sized("idle-beta", GIB)))
+        .await
+        .unwrap();
+    let rejection = admin
+        .send(calls::attach("idle-beta", &attached("node-alpha")))
+        .await;
     let rejection = rejection.unwrap_err().to_string();
     assert!(rejection.contains("belongs to tenant alpha"), "{rejection}");
     // A tenant's join token cannot claim the name of a node that it does not own.
-    let token = admin.tenant_join_token("alpha").await.unwrap();
+    let token = admin.send(calls::tenant_join_token("alpha")).await.unwrap();
     let token = token.token.parse().unwrap();
     let peers = [controllers[0].peer.to_string()];
     for name in ["node-beta", "s1"] {
@@ -148,7 +157,7 @@ async fn tenants_cannot_see_each_others_objects() {
     }
     tenant_isolation::assert_isolated(&controllers, &token_a, &token_b).await;
     assert!(matches!(
-        admin.delete_tenant("alpha").await,
+        admin.send(calls::delete_tenant("alpha")).await,
         Err(Error::Conflict(_))
     ));
     assert_ne!(admin.status().await.unwrap().health, Health::Err);
@@ -170,12 +179,18 @@ async fn concurrent_requests_cannot_exceed_the_quota() {
     let (_root, controllers) = cluster(3).await;
     let admin = controllers[0].client();
     let _satellites = storage(&controllers, 2).await;
-    admin.create_node(&node("k1", NodeKind::Diskless)).await.unwrap();
+    admin
+        .send(calls::create_node(&node("k1", NodeKind::Diskless)))
+        .await
+        .unwrap();
     let a = tenant(&controllers, "a", 3, 10 * GIB).await;
     let tasks: Vec<_> = (0..12)
         .map(|number| {
             let a = a.clone();
-            tokio::spawn(async move { a.create_volume(&sized(&format!("v{number}"), GIB)).await })
+            tokio::spawn(async move {
+                a.send(calls::create_volume(&sized(&format!("v{number}"), GIB)))
+                    .await
+            })
         })
         .collect();
     let mut created = 0;
@@ -199,9 +214,9 @@ async fn concurrent_requests_cannot_exceed_the_quota() {
         a.volume(&name).await.unwrap().state != stor_api::objects::VolumeState::Creating
     })
     .await;
-    a.change_volume(&name, &resize_to(8)).await.unwrap();
+    a.send(calls::change_volume(&name, &resize_to(8))).await.unwrap();
     assert!(matches!(
-        a.change_volume(&name, &resize_to(9)).await,
+        a.send(calls::change_volume(&name, &resize_to(9))).await,
         Err(Error::Conflict(_))
     ));
     let unlimited = TenantChange {
@@ -209,20 +224,20 @@ async fn concurrent_requests_cannot_exceed_the_quota() {
         ..TenantChange::default()
     };
     assert!(matches!(
-        a.change_tenant("a", &unlimited).await,
+        a.send(calls::change_tenant("a", &unlimited)).await,
         Err(Error::Unauthorized(_))
     ));
-    admin.change_tenant("a", &unlimited).await.unwrap();
-    a.change_volume(&name, &resize_to(9)).await.unwrap();
+    admin.send(calls::change_tenant("a", &unlimited)).await.unwrap();
+    a.send(calls::change_volume(&name, &resize_to(9))).await.unwrap();
     // A tenant can neither see nor use pools that are not assigned to it.
     let other_pool = TenantChange {
         pools: Some(vec!["other".into()]),
         quota_volumes: Some(9),
         ..TenantChange::default()
     };
-    admin.change_tenant("a", &other_pool).await.unwrap();
+    admin.send(calls::change_tenant("a", &other_pool)).await.unwrap();
     assert!(a.pools().await.unwrap().is_empty());
-    let error = a.create_volume(&sized("w", GIB)).await.unwrap_err();
+    let error = a.send(calls::create_volume(&sized("w", GIB))).await.unwrap_err();
     assert!(error.problem().unwrap().code() == "no-placement", "{error}");
     for controller in controllers {
         controller.running.stop().await;
@@ -244,7 +259,11 @@ async fn status_of_a_tenant_covers_only_its_volumes() {
         tenant: Some("beta".into()),
         ..sized("gift", GIB)
     };
-    let error = empty.create_volume(&foreign).await.unwrap_err().to_string();
+    let error = empty
+        .send(calls::create_volume(&foreign))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("for another tenant"), "{error}");
 
     drop(satellites.pop());
@@ -278,36 +297,4 @@ async fn status_of_a_tenant_covers_only_its_volumes() {
     let status = empty.status().await.unwrap();
     assert_eq!((status.health, status.volumes.len()), (Health::Ok, 0));
     controllers.remove(0).running.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_satellite_of_a_tenant_does_not_keep_volumes_from_having_checksums() {
-    let (_root, controllers) = cluster(1).await;
-    let (admin, peers) = (controllers[0].client(), vec![controllers[0].peer]);
-    tenant_token(&controllers, "alpha", 1, GIB).await;
-    let mut request = VolumeRequest::from(spec("db1"));
-    request.checksums = Some(Checksums::On);
-    let mut satellites = Vec::new();
-    for (name, tenant) in [("k1", Some("alpha".to_owned())), ("k2", None)] {
-        let counts = tenant.is_none();
-        admin
-            .create_node(&NodeSpec {
-                tenant,
-                ..node(name, NodeKind::Diskless)
-            })
-            .await
-            .unwrap();
-        satellites.push(Satellite::start(
-            name,
-            peers.clone(),
-            trust(&admin, &peers, name).await,
-        ));
-        until("the node is online", async || {
-            online(&admin.node(name).await.unwrap())
-        })
-        .await;
-        // Without pools, the request fails in any case.
-        let error = format!("{:?}", admin.create_volume_with(&request).await.unwrap_err());
-        assert_eq!(error.contains("is too old"), counts, "{error}");
-    }
 }

@@ -1,5 +1,6 @@
 //! Tests of the choice of an attachment's transport.
 
+use stor_api::calls;
 use stor_api::objects::{AttachmentSpec, NodeKind};
 use stor_proto::satellite::{Hello, TransportProbe};
 
@@ -38,7 +39,10 @@ async fn check_choices(ublk_limitation: &str, cases: &[(&str, bool, Option<&str>
     let (_root, controllers) = cluster(1).await;
     let (client, peers) = (controllers[0].client(), vec![controllers[0].peer]);
     let _storage = storage(&controllers, 2).await;
-    client.create_node(&node("k1", NodeKind::Diskless)).await.unwrap();
+    client
+        .send(calls::create_node(&node("k1", NodeKind::Diskless)))
+        .await
+        .unwrap();
     let transports = [("ublk", ublk_limitation), ("nbd", "")].map(|(name, remedy)| TransportProbe {
         name: name.into(),
         available: true,
@@ -57,12 +61,12 @@ async fn check_choices(ublk_limitation: &str, cases: &[(&str, bool, Option<&str>
             report.is_some_and(|report| report.ublk_exhausted == is_exhausted)
         })
         .await;
-        client.create_volume(&spec(volume)).await.unwrap();
+        client.send(calls::create_volume(&spec(volume))).await.unwrap();
         let request = AttachmentSpec {
             transport: requested.map(str::to_owned),
             ..on("k1")
         };
-        client.attach(volume, &request).await.unwrap();
+        client.send(calls::attach(volume, &request)).await.unwrap();
         let attachments = client.volume(volume).await.unwrap().attachments;
         assert_eq!(attachments[0].transport, expected, "{volume}");
     }

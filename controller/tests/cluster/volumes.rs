@@ -1,8 +1,7 @@
 //! Tests of the volume lifecycle: create, attach, move, detach and delete.
 
-use std::collections::BTreeMap;
-
-use stor_api::client::{Client, Error, Filter, Wish};
+use stor_api::calls;
+use stor_api::client::{Client, Error, Filter};
 use stor_api::objects::{
     AttachmentSpec, AttachmentState, ClassSpec, Health, NodeKind, ReplicaState, TombstoneState, Volume,
     VolumeSpec, VolumeState,
@@ -16,15 +15,15 @@ pub(crate) fn spec(name: &str) -> VolumeSpec {
     VolumeSpec {
         name: name.into(),
         size_bytes: (1 << 30) - 1,
-        class: None,
-        replicas: None,
-        pool: None,
-        tags: Vec::new(),
-        spread: None,
-        together: None,
-        near: BTreeMap::new(),
-        min_in_sync: None,
-        tenant: None,
+        ..VolumeSpec::default()
+    }
+}
+
+/// A volume that leaves one of three storage nodes free.
+pub(crate) fn pair(name: &str) -> VolumeSpec {
+    VolumeSpec {
+        replicas: Some(2),
+        ..spec(name)
     }
 }
 
@@ -46,13 +45,13 @@ async fn volume_lifecycle_from_create_to_delete() {
     let satellites = storage(&controllers, 3).await;
     let k1 = diskless(&controllers, "k1").await;
 
-    let volume = client.create_volume(&spec("db1")).await.unwrap();
+    let volume = client.send(calls::create_volume(&pair("db1"))).await.unwrap();
     assert_eq!(
         (volume.size_bytes, volume.min_in_sync, nodes(&volume)),
         (1 << 30, 1, vec!["s1", "s2"])
     );
     // Attach immediately: the controller itself waits for the replicas.
-    let attachment = client.attach("db1", &on("k1")).await.unwrap();
+    let attachment = client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     assert_eq!(
         (attachment.transport.as_str(), attachment.epoch),
         ("socket", 1),
@@ -78,15 +77,15 @@ async fn volume_lifecycle_from_create_to_delete() {
         ["127.0.0.1:3s1", "127.0.0.1:3s2"]
     );
 
-    let second = client.create_volume(&spec("db2")).await.unwrap();
+    let second = client.send(calls::create_volume(&spec("db2"))).await.unwrap();
     assert_eq!(nodes(&second)[0], "s3", "the emptiest pool is chosen first");
 
     assert_eq!(
-        client.attach("db1", &on("k1")).await.unwrap().epoch,
+        client.send(calls::attach("db1", &on("k1"))).await.unwrap().epoch,
         1,
         "a repeated attach keeps the epoch"
     );
-    match client.attach("db1", &on("s1")).await.unwrap_err() {
+    match client.send(calls::attach("db1", &on("s1"))).await.unwrap_err() {
         Error::Conflict(problem) => {
             assert_eq!(problem.code(), "attached");
             assert!(
@@ -97,13 +96,13 @@ async fn volume_lifecycle_from_create_to_delete() {
         other => panic!("{other:?}"),
     }
     let forced = client
-        .attach(
+        .send(calls::attach(
             "db1",
             &AttachmentSpec {
                 force: true,
                 ..on("s1")
             },
-        )
+        ))
         .await
         .unwrap();
     assert_eq!((forced.node.as_str(), forced.epoch), ("s1", 2));
@@ -113,26 +112,27 @@ async fn volume_lifecycle_from_create_to_delete() {
     .await;
 
     assert!(matches!(
-        client.delete_volume("db1", false).await,
+        client.send(calls::delete_volume("db1", false)).await,
         Err(Error::Conflict(_))
     ));
     until("the old node has released the volume", async || {
         matches!(
-            client.detach("db1", "k1", false).await,
+            client.send(calls::detach("db1", "k1", false)).await,
             Err(Error::NotFound { .. })
         )
     })
     .await;
-    client.detach("db1", "s1", false).await.unwrap();
+    client.send(calls::detach("db1", "s1", false)).await.unwrap();
     until("the volume is detached", async || {
         client.volume("db1").await.unwrap().attachments.is_empty()
     })
     .await;
-    client.delete_volume("db1", false).await.unwrap();
+    client.send(calls::delete_volume("db1", false)).await.unwrap();
     until("the volume is deleted", async || {
         matches!(client.volume("db1").await, Err(Error::NotFound { .. }))
     })
     .await;
+    client.send(calls::purge_volume("db1", false)).await.unwrap();
     until(
         "the satellites no longer have the volume in their desired state",
         async || {
@@ -155,7 +155,8 @@ async fn volume_lifecycle_from_create_to_delete() {
         "volume-attached",
         "volume-fenced",
         "volume-detached",
-        "volume-deleted",
+        "volume-trashed",
+        "volume-deleting",
     ] {
         assert!(kinds.iter().any(|k| k == kind), "{kind} is missing in {kinds:?}");
     }
@@ -175,7 +176,7 @@ async fn rejections_state_their_reason() {
         replicas: Some(3),
         ..spec("db1")
     };
-    match client.create_volume(&three).await.unwrap_err() {
+    match client.send(calls::create_volume(&three)).await.unwrap_err() {
         Error::Invalid(problem) => {
             assert_eq!(problem.code(), "no-placement");
             assert_eq!(
@@ -200,13 +201,15 @@ async fn rejections_state_their_reason() {
     }
     assert!(matches!(client.volume("db1").await, Err(Error::NotFound { .. })));
 
-    client.create_volume(&spec("db1")).await.unwrap();
-    client.create_volume(&spec("db1")).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
     let larger = VolumeSpec {
         size_bytes: 2 << 30,
         ..spec("db1")
     };
-    assert!(matches!(client.create_volume(&larger).await, Err(Error::Conflict(p)) if p.code() == "exists"));
+    assert!(
+        matches!(client.send(calls::create_volume(&larger)).await, Err(Error::Conflict(p)) if p.code() == "exists")
+    );
     for invalid in [
         VolumeSpec {
             size_bytes: 0,
@@ -246,7 +249,10 @@ async fn rejections_state_their_reason() {
         },
     ] {
         assert!(
-            matches!(client.create_volume(&invalid).await, Err(Error::Invalid(_))),
+            matches!(
+                client.send(calls::create_volume(&invalid)).await,
+                Err(Error::Invalid(_))
+            ),
             "{invalid:?}"
         );
     }
@@ -255,23 +261,23 @@ async fn rejections_state_their_reason() {
         ..spec("db9")
     };
     assert!(matches!(
-        client.create_volume(&unknown_class).await,
+        client.send(calls::create_volume(&unknown_class)).await,
         Err(Error::NotFound { .. })
     ));
 
     assert!(matches!(
-        client.attach("nope", &on("k1")).await,
+        client.send(calls::attach("nope", &on("k1"))).await,
         Err(Error::NotFound { .. })
     ));
     assert!(matches!(
-        client.attach("db1", &on("k9")).await,
+        client.send(calls::attach("db1", &on("k9"))).await,
         Err(Error::NotFound { .. })
     ));
     let fuse = AttachmentSpec {
         transport: Some("fuse".into()),
         ..on("k1")
     };
-    match client.attach("db1", &fuse).await.unwrap_err() {
+    match client.send(calls::attach("db1", &fuse)).await.unwrap_err() {
         Error::Invalid(problem) => assert_eq!(problem.remedy, "load the module fuse"),
         other => panic!("{other:?}"),
     }
@@ -280,17 +286,22 @@ async fn rejections_state_their_reason() {
         ..on("k1")
     };
     assert!(matches!(
-        client.attach("db1", &unknown).await,
+        client.send(calls::attach("db1", &unknown)).await,
         Err(Error::Invalid(_))
     ));
-    client.create_node(&node("k2", NodeKind::Diskless)).await.unwrap();
-    match client.attach("db1", &on("k2")).await.unwrap_err() {
+    client
+        .send(calls::create_node(&node("k2", NodeKind::Diskless)))
+        .await
+        .unwrap();
+    match client.send(calls::attach("db1", &on("k2"))).await.unwrap_err() {
         Error::Conflict(problem) => assert_eq!(problem.code(), "node-offline"),
         other => panic!("{other:?}"),
     }
-    assert!(matches!(client.delete_node("s1", false).await, Err(Error::Conflict(p)) if p.code() == "in-use"));
+    assert!(
+        matches!(client.send(calls::delete_node("s1", false)).await, Err(Error::Conflict(p)) if p.code() == "in-use")
+    );
     assert!(matches!(
-        client.create_pool(&pool("k1")).await,
+        client.send(calls::create_pool(&pool("k1"))).await,
         Err(Error::Conflict(_))
     ));
     for dir in ["relative", "/", "/a/../b", "/a//b", ""] {
@@ -299,7 +310,10 @@ async fn rejections_state_their_reason() {
             ..pool("s1")
         };
         assert!(
-            matches!(client.create_pool(&invalid).await, Err(Error::Invalid(_))),
+            matches!(
+                client.send(calls::create_pool(&invalid)).await,
+                Err(Error::Invalid(_))
+            ),
             "{dir}"
         );
     }
@@ -311,7 +325,6 @@ async fn rejections_state_their_reason() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn class_supplies_defaults_and_dry_run_changes_nothing() {
-    use stor_api::client::Wish;
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let _satellites = storage(&controllers, 3).await;
@@ -319,24 +332,21 @@ async fn class_supplies_defaults_and_dry_run_changes_nothing() {
         name: "safe".into(),
         replicas: 3,
         pool: Some("sp01".into()),
-        tags: Vec::new(),
         transport: Some("socket".into()),
-        spread: None,
-        together: None,
-        scrub_days: None,
+        ..ClassSpec::default()
     };
-    client.create_class(&class).await.unwrap();
+    client.send(calls::create_class(&class)).await.unwrap();
     let safe = VolumeSpec {
         class: Some("safe".into()),
         ..spec("db1")
     };
-    let plan = client.plan(&Wish::CreateVolume(&safe)).await.unwrap();
+    let plan = client.send(calls::create_volume(&safe).dry_run()).await.unwrap();
     assert_eq!(plan.steps.len(), 4, "{:?}", plan.steps);
     assert!(plan.placement.iter().all(|verdict| verdict.chosen));
     assert!(client.volumes(&Filter::default()).await.unwrap().is_empty());
-    let volume = client.create_volume(&safe).await.unwrap();
+    let volume = client.send(calls::create_volume(&safe)).await.unwrap();
     assert_eq!((volume.replicas.len(), volume.min_in_sync), (3, 2));
-    let plan = client.plan(&Wish::CreateVolume(&safe)).await.unwrap();
+    let plan = client.send(calls::create_volume(&safe).dry_run()).await.unwrap();
     assert!(
         plan.steps.is_empty(),
         "the volume already exists: {:?}",
@@ -344,18 +354,12 @@ async fn class_supplies_defaults_and_dry_run_changes_nothing() {
     );
     assert!(
         client
-            .plan(&Wish::DeleteNode {
-                name: "s1",
-                force: false
-            })
+            .send(calls::delete_node("s1", false).dry_run())
             .await
             .is_err()
     );
     let plan = client
-        .plan(&Wish::DeleteVolume {
-            name: "db1",
-            force: false,
-        })
+        .send(calls::delete_volume("db1", false).dry_run())
         .await
         .unwrap();
     assert_eq!(plan.steps.len(), 3);
@@ -379,8 +383,8 @@ async fn offline_node_is_reported_and_does_not_block_forced_detach() {
     let client = controllers[0].client();
     let mut satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
-    client.create_volume(&spec("db1")).await.unwrap();
-    client.attach("db1", &on("k1")).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     until("the cluster is healthy", async || {
         client.status().await.unwrap().health == Health::Ok
     })
@@ -404,7 +408,7 @@ async fn offline_node_is_reported_and_does_not_block_forced_detach() {
     let volume = client.volume("db1").await.unwrap();
     assert_eq!(volume.attachments[0].state, AttachmentState::Unknown);
     assert_eq!(volume.replicas[1].state, ReplicaState::Offline);
-    client.detach("db1", "k1", false).await.unwrap();
+    client.send(calls::detach("db1", "k1", false)).await.unwrap();
     let waiting = client.volume("db1").await.unwrap().attachments;
     assert!(
         waiting[0].reason.contains("immediately with --force"),
@@ -415,7 +419,7 @@ async fn offline_node_is_reported_and_does_not_block_forced_detach() {
         work.iter().any(|line| line.contains("being detached from k1")),
         "{work:?}"
     );
-    client.detach("db1", "k1", true).await.unwrap();
+    client.send(calls::detach("db1", "k1", true)).await.unwrap();
     until("the detach completes without the engine", async || {
         client.volume("db1").await.unwrap().attachments.is_empty()
     })
@@ -438,10 +442,10 @@ async fn volume_in_use_is_not_deleted_and_detach_is_not_cancelled() {
     let client = controllers[0].client();
     let satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
-    client.create_volume(&spec("db1")).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
     k1.state.lock().unwrap().stuck = true;
-    client.attach("db1", &on("k1")).await.unwrap();
-    match client.delete_volume("db1", true).await.unwrap_err() {
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
+    match client.send(calls::delete_volume("db1", true)).await.unwrap_err() {
         Error::Conflict(problem) => {
             assert_eq!(problem.code(), "attached");
             assert!(problem.remedy.contains("detach it from k1"), "{problem:?}");
@@ -449,9 +453,9 @@ async fn volume_in_use_is_not_deleted_and_detach_is_not_cancelled() {
         other => panic!("{other:?}"),
     }
     assert_eq!(client.volume("db1").await.unwrap().attachments.len(), 1);
-    client.detach("db1", "k1", false).await.unwrap();
+    client.send(calls::detach("db1", "k1", false)).await.unwrap();
     for node in ["k1", "s1"] {
-        match client.attach("db1", &on(node)).await.unwrap_err() {
+        match client.send(calls::attach("db1", &on(node))).await.unwrap_err() {
             Error::Conflict(problem) => {
                 assert_eq!(problem.code(), "detaching");
                 assert!(
@@ -467,7 +471,7 @@ async fn volume_in_use_is_not_deleted_and_detach_is_not_cancelled() {
         client.volume("db1").await.unwrap().attachments.is_empty()
     })
     .await;
-    client.delete_volume("db1", true).await.unwrap();
+    client.send(calls::delete_volume("db1", true)).await.unwrap();
     assert_occupied_pool_is_not_deleted(&client, &satellites[0]).await;
     for controller in controllers {
         controller.running.stop().await;
@@ -477,7 +481,11 @@ async fn volume_in_use_is_not_deleted_and_detach_is_not_cancelled() {
 /// Checks that a pool with orphans or foreign logical volumes cannot be deleted. The node could not release
 /// the pool, and these leftovers would no longer be listed.
 async fn assert_occupied_pool_is_not_deleted(client: &Client, s1: &Satellite) {
-    let rejection = async || match client.delete_pool("sp01", "s1", false).await.unwrap_err() {
+    let rejection = async || match client
+        .send(calls::delete_pool("sp01", "s1", false))
+        .await
+        .unwrap_err()
+    {
         Error::Conflict(problem) => problem,
         other => panic!("{other:?}"),
     };
@@ -508,7 +516,7 @@ async fn assert_occupied_pool_is_not_deleted(client: &Client, s1: &Satellite) {
     );
     set_contents(0, "").await;
     until("the pool's replica is removed", async || {
-        client.delete_pool("sp01", "s1", false).await.is_ok()
+        client.send(calls::delete_pool("sp01", "s1", false)).await.is_ok()
     })
     .await;
 }
@@ -518,7 +526,9 @@ async fn forced_delete_leaves_a_tombstone_for_the_offline_node() {
     let (_root, controllers) = cluster(1).await;
     let client = controllers[0].client();
     let mut satellites = storage(&controllers, 2).await;
-    let old = client.create_volume(&spec("db1")).await.unwrap();
+    let old = client.send(calls::create_volume(&spec("db1"))).await.unwrap();
+    let no_trash = serde_json::from_str(r#"{"properties": {"stor/keep-deleted": "off"}}"#).unwrap();
+    client.send(calls::change_volume("db1", &no_trash)).await.unwrap();
     until("the volume is healthy", async || {
         client.volume("db1").await.unwrap().state == VolumeState::Healthy
     })
@@ -528,7 +538,7 @@ async fn forced_delete_leaves_a_tombstone_for_the_offline_node() {
         client.volume("db1").await.unwrap().replicas[1].state == ReplicaState::Offline
     })
     .await;
-    client.delete_volume("db1", false).await.unwrap();
+    client.send(calls::delete_volume("db1", false)).await.unwrap();
     until("s1 has removed its replica", async || {
         let volume = client.volume("db1").await.unwrap();
         volume.state == VolumeState::Deleting && nodes(&volume) == ["s2"]
@@ -537,10 +547,7 @@ async fn forced_delete_leaves_a_tombstone_for_the_offline_node() {
     let waiting = client.volume("db1").await.unwrap();
     assert_eq!(waiting.reason, "waiting: node s2 is not connected");
     let plan = client
-        .plan(&Wish::DeleteVolume {
-            name: "db1",
-            force: true,
-        })
+        .send(calls::delete_volume("db1", true).dry_run())
         .await
         .unwrap();
     assert_eq!(
@@ -548,7 +555,7 @@ async fn forced_delete_leaves_a_tombstone_for_the_offline_node() {
         ["leave the replica on node s2 (pool sp01, 4.0 KiB) to be removed when the node reconnects"]
     );
 
-    client.delete_volume("db1", true).await.unwrap();
+    client.send(calls::delete_volume("db1", true)).await.unwrap();
     assert!(matches!(client.volume("db1").await, Err(Error::NotFound { .. })));
     let tombstones = client.tombstones(&Filter::default()).await.unwrap();
     assert_eq!(tombstones.len(), 1);
@@ -571,7 +578,14 @@ async fn forced_delete_leaves_a_tombstone_for_the_offline_node() {
         replicas: Some(1),
         ..spec("db1")
     };
-    assert_ne!(client.create_volume(&single_replica).await.unwrap().id, old.id);
+    assert_ne!(
+        client
+            .send(calls::create_volume(&single_replica))
+            .await
+            .unwrap()
+            .id,
+        old.id
+    );
 
     // After it reconnects, the node is instructed to remove its old replica and nothing else.
     let trust = trust(&client, &[controllers[0].peer], "s2").await;

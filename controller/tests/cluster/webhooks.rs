@@ -173,7 +173,10 @@ async fn new_leader_resumes_the_delivery_and_reports_the_cleared_check() {
     let controller = restart(controllers.remove(0)).await;
     let (client, mut receiver) = (controller.client(), Receiver::start().await);
     receiver.status.store(503, Ordering::SeqCst);
-    client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
+    client
+        .send(calls::create_node(&node("s1", NodeKind::Storage)))
+        .await
+        .unwrap();
     client
         .send(calls::create_webhook(&receiver.spec("chat")))
         .await
@@ -186,7 +189,7 @@ async fn new_leader_resumes_the_delivery_and_reports_the_cleared_check() {
     );
     assert_eq!(receiver.next().await, first);
 
-    client.delete_node("s1", false).await.unwrap();
+    client.send(calls::delete_node("s1", false)).await.unwrap();
     let controller = restart(controller).await;
     while receiver.requests.try_recv().is_ok() {}
     assert_eq!(receiver.next().await, first);
@@ -236,7 +239,10 @@ async fn new_leader_reports_a_receiver_as_failing_until_a_delivery() {
 
     let controller = restart(controller).await;
     let client = controller.client();
-    client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
+    client
+        .send(calls::create_node(&node("s1", NodeKind::Storage)))
+        .await
+        .unwrap();
     assert!(!states_until("NODE_NEW").await.contains(&json!("cleared")));
 
     broken.status.store(200, Ordering::SeqCst);

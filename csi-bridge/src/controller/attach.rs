@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::{Attachment, AttachmentRole, AttachmentSpec, AttachmentState, NodeState};
 use stor_host::lock;
@@ -71,7 +72,7 @@ impl Controller {
         let id = required(&request.volume_id, "volume_id")?;
         let node = required(&request.node_id, "node_id")?;
         let access = Access::of(request.volume_capability.as_ref())?;
-        let volume = self.volume_details(id).await?;
+        let volume = self.volume(id).await?;
         // For a ReadWriteMany claim, only the NFS server's pod would get the API's rejection.
         if let Some((reason, remedy)) = volume.attach_obstacle() {
             return Err(Status::failed_precondition(format!("{reason}; {remedy}")));
@@ -105,7 +106,7 @@ impl Controller {
             formats: access.mount.is_some(),
             most_volumes: self.options.max_volumes,
         };
-        if let Err(error) = self.client().attach(id, &spec).await {
+        if let Err(error) = self.client().send(calls::attach(id, &spec)).await {
             return Err(self.attach_error(id, node, &error).await);
         }
         let mut poller = Poller::new(until, format!("volume {id} on node {node}"));
@@ -257,7 +258,7 @@ impl Controller {
     }
 
     async fn request_detach(&self, id: &str, node: &str, force: bool) -> Result<(), Status> {
-        ignore_not_found(self.client().detach(id, node, force).await)
+        ignore_not_found(self.client().send(calls::detach(id, node, force)).await)
     }
 }
 

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
+use stor_api::calls;
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{BackupJob, BackupJobState};
 use stor_host::lock;
@@ -64,12 +65,8 @@ impl Controller {
             tenant: Some(self.tenant.clone()),
             ..Filter::default()
         };
-        match self.client().backup_jobs(&filter).await {
-            Ok(jobs) => Ok(jobs),
-            // Controllers of release 0.1.0 do not have this route.
-            Err(Error::NotFound { .. }) => Ok(Vec::new()),
-            Err(error) => Err(status(&error)),
-        }
+        let jobs = self.client().backup_jobs(&filter).await;
+        jobs.map_err(|error| status(&error))
     }
 
     /// Fetches the current state of a job. Every error is retryable, because the job may still be running.
@@ -96,7 +93,7 @@ impl Controller {
         if job.state.is_finished() {
             return Ok(());
         }
-        match self.client().cancel_backup_job(&job.id).await {
+        match self.client().send(calls::cancel_backup_job(&job.id)).await {
             Ok(_) | Err(Error::NotFound { .. }) => {}
             Err(error) => return Err(status(&error)),
         }
@@ -135,9 +132,11 @@ mod tests {
     use super::*;
 
     fn job(id: &str, state: BackupJobState) -> BackupJob {
-        let mut job = BackupJob::default();
-        (job.id, job.state) = (id.to_owned(), state);
-        job
+        BackupJob {
+            id: id.to_owned(),
+            state,
+            ..BackupJob::default()
+        }
     }
 
     #[test]

@@ -96,7 +96,7 @@ impl Controller {
                 .await?;
         }
         self.client()
-            .create_backup(id.remote, &spec)
+            .send(calls::create_backup(id.remote, &spec))
             .await
             .map_err(rejected)
     }
@@ -172,7 +172,11 @@ impl Controller {
         uploaded.sort();
         uploaded.pop();
         for (_, _, name) in uploaded {
-            ignore_not_found(self.client().delete_snapshot(complete.volume, &name).await)?;
+            ignore_not_found(
+                self.client()
+                    .send(calls::delete_snapshot(complete.volume, &name))
+                    .await,
+            )?;
         }
         Ok(())
     }
@@ -187,7 +191,11 @@ impl Controller {
     /// Deletes the local snapshots of a deleted volume's backups, which would keep its data on disk.
     pub(super) async fn delete_local_snapshots(&self, volume: &str) -> Result<(), Status> {
         for snapshot in self.local_snapshots(volume).await? {
-            ignore_not_found(self.client().delete_snapshot(volume, &snapshot.name).await)?;
+            ignore_not_found(
+                self.client()
+                    .send(calls::delete_snapshot(volume, &snapshot.name))
+                    .await,
+            )?;
         }
         Ok(())
     }
@@ -232,11 +240,19 @@ impl Controller {
             self.cancel_job(&job).await?;
         }
         // The snapshot goes first, so that an unreachable remote does not keep its space in use.
-        ignore_not_found(self.client().delete_snapshot(id.volume, id.name).await)?;
+        ignore_not_found(
+            self.client()
+                .send(calls::delete_snapshot(id.volume, id.name))
+                .await,
+        )?;
         if self.describe(id).await?.is_none() {
             return Ok(());
         }
-        match self.client().delete_backup(id.of_tenant(&self.tenant)).await {
+        match self
+            .client()
+            .send(calls::delete_backup(id.of_tenant(&self.tenant)))
+            .await
+        {
             Ok(job) => self.wait_for_job(job, until).await,
             Err(Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(status(&error)),
@@ -279,8 +295,11 @@ mod tests {
 
     #[test]
     fn only_an_unfinished_upload_of_the_driver_delays_volume_deletion() {
-        let mut upload = BackupJob::default();
-        (upload.volume, upload.name) = ("a".to_owned(), names::backup("snapshot-1").unwrap());
+        let upload = BackupJob {
+            volume: "a".to_owned(),
+            name: names::backup("snapshot-1").unwrap(),
+            ..BackupJob::default()
+        };
         let check = |change: fn(&mut BackupJob)| {
             let mut job = upload.clone();
             change(&mut job);

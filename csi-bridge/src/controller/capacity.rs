@@ -7,7 +7,7 @@ use tonic::Status;
 
 use super::Controller;
 use super::affinity::has_all;
-use super::parameters::{DEFAULT_REPLICAS, Parameters};
+use super::parameters::Parameters;
 use crate::fields::{ZONE, signed};
 use crate::status_codes::status;
 
@@ -36,7 +36,8 @@ impl Controller {
         {
             pools.retain(|pool| pool.node_properties.get(ZONE.1) == Some(zone));
         }
-        let replicas = usize::from(parameters.replicas.unwrap_or(DEFAULT_REPLICAS));
+        // Without a count, a volume gets two replicas where three do not fit.
+        let replicas = usize::from(parameters.replicas.unwrap_or(2));
         // With a list of pools, each volume is in one of them.
         pools.sort_by(|a, b| a.name.cmp(&b.name));
         let groups = pools.chunk_by(|a, b| parameters.pools.is_empty() || a.name == b.name);
@@ -119,6 +120,13 @@ mod tests {
             replicas: 0,
             checked: true,
             revision: 1,
+            checksum_errors: 0,
+            checksum_repairs: 0,
+            last_checksum_error: None,
+            full_in_seconds: None,
+            id: None,
+            disks: Vec::new(),
+            extension: None,
         }
     }
 

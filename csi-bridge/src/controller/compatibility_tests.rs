@@ -1,4 +1,4 @@
-//! The class parameters and the export records of each release. See `docs/dev/compatibility.md`.
+//! The class parameters of the previous release, and the export records of each release. See `docs/dev/compatibility.md`.
 
 use std::collections::HashMap;
 
@@ -6,22 +6,18 @@ use serde_json::Value;
 use stor_api::objects::Limits;
 
 use super::export::Record;
-use super::parameters::{Attributes, Parameters, freeze, remote};
+use super::parameters::{Attributes, Parameters, check_snapshot_class, freeze, remote};
 
-const RELEASED: [&str; 4] = [
-    include_str!("../../../tests/fixtures/0.1.0/interfaces/csi-parameters.txt"),
-    include_str!("../../../tests/fixtures/0.2.0/interfaces/csi-parameters.txt"),
-    include_str!("../../../tests/fixtures/0.3.0/interfaces/csi-parameters.txt"),
-    include_str!("../../../tests/fixtures/0.4.0/interfaces/csi-parameters.txt"),
-];
-const RELEASED_EXPORTS: [&str; 2] = [
+const RELEASED: &str = include_str!("../../../tests/fixtures/0.5.0/interfaces/csi-parameters.txt");
+const RELEASED_EXPORTS: [&str; 3] = [
     include_str!("../../../tests/fixtures/0.3.0/messages/nfs-export.jsonl"),
     include_str!("../../../tests/fixtures/0.4.0/messages/nfs-export.jsonl"),
+    include_str!("../../../tests/fixtures/0.5.0/messages/nfs-export.jsonl"),
 ];
 
 #[test]
 fn every_released_parameter_has_an_effect() {
-    for line in RELEASED.into_iter().flat_map(str::lines) {
+    for line in RELEASED.lines() {
         let (kind, name) = line.split_once(' ').unwrap();
         // The default is valid as a name, a count and a size.
         let (name, value) = name.split_once('=').unwrap_or((name, "2"));
@@ -32,6 +28,7 @@ fn every_released_parameter_has_an_effect() {
         } else if kind == "IgnoredInStorageClass" {
             Parameters::of(&given).is_ok_and(|parsed| parsed != Parameters::default())
         } else if kind == "VolumeSnapshotClass" {
+            check_snapshot_class(&given).unwrap();
             remote(&given).is_ok_and(|remote| remote == Some(value))
                 || freeze(&given).is_ok_and(|is_on| is_on)
         } else {

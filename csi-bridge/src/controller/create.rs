@@ -9,20 +9,18 @@
 use std::collections::HashMap;
 
 use stor_api::calls::{self, Call};
-use stor_api::client::{Error, Wish};
+use stor_api::client::Error;
 use stor_api::name;
 use stor_api::objects::{
-    BackupJob, Limits, RestoreRequest, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeDetails,
-    VolumeRequest, VolumeSpec, VolumeState,
+    BackupJob, Limits, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeSpec, VolumeState,
 };
-use stor_api::problem::Problem;
 use stor_proto::csi;
 use stor_proto::csi::volume_content_source::Type as Source;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::backup_id::BackupId;
-use super::parameters::{Attributes, DEFAULT_REPLICAS, Parameters};
+use super::parameters::{Attributes, Parameters};
 use super::volume_size::{at_least, bytes, fit_file_system};
 use super::volumes::reason;
 use super::{Controller, names, usage};
@@ -140,23 +138,18 @@ impl Controller {
         until: Instant,
     ) -> Result<(u64, Option<BackupJob>), Status> {
         // The source does not determine the replica count or the placement of the new volume.
-        let spec = |bytes, of| RestoreSpec {
+        let restore = |bytes, of| RestoreSpec {
             name: name.to_owned(),
             size_bytes: (bytes > of).then_some(bytes),
-            class: parameters.class.clone(),
-            replicas: parameters
-                .replicas
-                .or_else(|| parameters.class.is_none().then_some(DEFAULT_REPLICAS)),
+            class: Some(parameters.class.clone().unwrap_or_default()),
+            replicas: parameters.replicas,
             pool: parameters.pools.first().cloned(),
             tags: parameters.tags.clone(),
             spread: parameters.spread.clone(),
             together: parameters.together.clone(),
             min_in_sync: parameters.min_in_sync,
-        };
-        let restore = |bytes, of| {
-            let mut request = RestoreRequest::from(spec(bytes, of));
-            request.properties = parameters.claim();
-            request
+            nodes: Vec::new(),
+            properties: parameters.claim(),
         };
         let range = range.as_ref();
         let source = request.volume_content_source.as_ref();
@@ -182,8 +175,9 @@ impl Controller {
                 let snapshot = self.snapshot(&of.snapshot_id).await?;
                 self.check_source_volume(&snapshot.volume, parameters).await?;
                 let bytes = at_least(range, snapshot.size_bytes)?;
-                let call = |spec: &RestoreRequest| calls::restore(&snapshot.volume, &snapshot.name, spec);
-                self.send_copy(restore(bytes, snapshot.size_bytes), call).await?;
+                let spec = restore(bytes, snapshot.size_bytes);
+                self.send(calls::restore(&snapshot.volume, &snapshot.name, &spec))
+                    .await?;
                 bytes
             }
             Some(Some(Source::Volume(of))) => {
@@ -193,8 +187,8 @@ impl Controller {
                 if !self.is_being_cloned(&from.name, name).await? {
                     self.check_placement(name, bytes, parameters).await?;
                 }
-                let call = |spec: &RestoreRequest| calls::clone_volume(&from.name, spec);
-                self.send_copy(restore(bytes, from.size_bytes), call).await?;
+                let spec = restore(bytes, from.size_bytes);
+                self.send(calls::clone_volume(&from.name, &spec)).await?;
                 self.wait_for_clone(&from.name, name, until).await?;
                 bytes
             }
@@ -210,42 +204,21 @@ impl Controller {
         zone: Option<&String>,
         secret: &HashMap<String, String>,
     ) -> Result<(), Status> {
-        let mut request = VolumeRequest::from(self.spec(name, bytes, parameters, zone));
-        request.sector_size = parameters.sector_size;
-        request.checksums = parameters.checksums;
-        request.properties = parameters.claim();
+        let request = VolumeSpec {
+            sector_size: parameters.sector_size,
+            checksums: parameters.checksums,
+            properties: parameters.claim(),
+            ..self.spec(name, bytes, parameters, zone)
+        };
         if parameters.encrypted {
             return self.create_encrypted(request, secret).await;
         }
-        self.send_new(request).await.map(drop)
+        self.send(calls::create_volume(&request)).await.map(drop)
     }
 
-    pub(super) async fn send_new(&self, mut request: VolumeRequest) -> Result<VolumeDetails, Status> {
-        let with_properties = calls::create_volume(&request);
-        request.properties.clear();
-        self.send_either(with_properties, calls::create_volume(&request))
-            .await
-    }
-
-    pub(super) async fn send_copy<R>(
-        &self,
-        mut request: RestoreRequest,
-        call: impl Fn(&RestoreRequest) -> Call<R>,
-    ) -> Result<R, Status> {
-        let with_properties = call(&request);
-        request.properties.clear();
-        self.send_either(with_properties, call(&request)).await
-    }
-
-    /// A cluster of release 0.3.0 refuses the properties of a new volume, and gets them only in [`Self::finish`].
-    async fn send_either<R>(&self, with_properties: Call<R>, without: Call<R>) -> Result<R, Status> {
-        let result = match self.client().send(with_properties).await {
-            Err(error) if error.problem().is_some_and(Problem::needs_upgrade) => {
-                self.client().send(without).await
-            }
-            result => result,
-        };
-        result.map_err(|error| status(&error))
+    /// Sends a call, and converts its error to a gRPC status.
+    pub(super) async fn send<R>(&self, call: Call<R>) -> Result<R, Status> {
+        self.client().send(call).await.map_err(|error| status(&error))
     }
 
     fn spec(&self, name: &str, bytes: u64, parameters: &Parameters, zone: Option<&String>) -> VolumeSpec {
@@ -263,13 +236,14 @@ impl Controller {
             near: near.into_iter().collect(),
             min_in_sync: parameters.min_in_sync,
             tenant: Some(self.tenant.clone()),
+            ..VolumeSpec::default()
         }
     }
 
     /// Checks with a dry run that the clone can be placed, before a snapshot of its source is taken.
     async fn check_placement(&self, name: &str, bytes: u64, parameters: &Parameters) -> Result<(), Status> {
         let spec = self.spec(name, bytes, parameters, None);
-        match self.client().plan(&Wish::CreateVolume(&spec)).await {
+        match self.client().send(calls::create_volume(&spec).dry_run()).await {
             // Conflicts (an existing volume with this name, the tenant's quota) are decided when the clone is
             // created.
             Ok(_) | Err(Error::Conflict(_)) => Ok(()),

@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-use stor_api::objects::VolumeRequest;
+use stor_api::calls;
+use stor_api::objects::VolumeSpec;
 use stor_encryption::{DataKey, Error, Passphrase};
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -17,7 +18,7 @@ impl Controller {
     /// Creates a volume with a new data key. A retried call finds a volume with an earlier key.
     pub(super) async fn create_encrypted(
         &self,
-        mut request: VolumeRequest,
+        mut request: VolumeSpec,
         secret: &HashMap<String, String>,
     ) -> Result<(), Status> {
         let passphrase =
@@ -27,7 +28,7 @@ impl Controller {
         let wrapping = passphrase.clone();
         let wrapped = derive(move || DataKey::generate()?.wrap(&wrapping)).await;
         request.wrapped_key = Some(wrapped.map_err(|error| Status::unavailable(error.to_string()))?);
-        let volume = self.send_new(request.clone()).await?;
+        let volume = self.send(calls::create_volume(&request)).await?;
         if volume.wrapped_key == request.wrapped_key {
             return Ok(());
         }

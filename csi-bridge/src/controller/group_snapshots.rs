@@ -39,6 +39,7 @@ impl csi::group_controller_server::GroupController for Controller {
         let until = deadline(&request);
         let request = request.into_inner();
         let name = names::group(&request.name)?;
+        parameters::check_snapshot_class(&request.parameters)?;
         if parameters::remote(&request.parameters)?.is_some() {
             return Err(Status::invalid_argument(
                 "a snapshot group cannot be backed up; remove the parameter remote from the \

@@ -236,6 +236,7 @@ impl csi::controller_server::Controller for Controller {
     ) -> Result<Response<csi::CreateSnapshotResponse>, Status> {
         let until = deadline(&request);
         let request = request.get_ref();
+        parameters::check_snapshot_class(&request.parameters)?;
         let snapshot = match parameters::remote(&request.parameters)? {
             Some(remote) => self.create_backup(request, remote, until).await?,
             None => self.create_single_snapshot(request, until).await?,

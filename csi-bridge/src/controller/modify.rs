@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use stor_api::calls;
-use stor_api::objects::{PlanDetails, VolumeChange};
+use stor_api::objects::{Plan, VolumeChange};
 use tonic::Status;
 
 use super::Controller;
@@ -42,10 +42,13 @@ impl Controller {
 
     /// Kubernetes cannot ask anybody, so the consequences of a change go to the log.
     async fn change_and_warn(&self, id: &str, change: &VolumeChange) -> Result<(), Status> {
-        let plan = self.client().send(calls::change_volume(id, change).plan()).await;
-        let changed = self.client().change_volume(id, change).await;
+        let plan = self
+            .client()
+            .send(calls::change_volume(id, change).dry_run())
+            .await;
+        let changed = self.client().send(calls::change_volume(id, change)).await;
         changed.map_err(|error| refusal_status(&error))?;
-        for risk in plan.iter().flat_map(PlanDetails::risks) {
+        for risk in plan.iter().flat_map(Plan::risks) {
             tracing::warn!(volume = id, consequence = risk.kind.word(), "{}", risk.message);
         }
         Ok(())

@@ -97,11 +97,16 @@ impl Controller {
                 exports.draft(record.clone())
             };
             if export.record.clients.insert(node.clone()) {
+                export.record.with_key.insert(node.clone());
                 self.store(&mut export).await?;
             } else if export.record.admitted.contains(node)
                 && let Some(address) = export.address()
             {
-                return Ok([(nfs::SERVER.to_owned(), address.to_string())].into());
+                let key = Box::pin(exports.mount_key(&export))
+                    .await
+                    .map_err(|error| unavailable(&error))?;
+                let context = [(nfs::SERVER, address.to_string()), (nfs::MOUNT_KEY, key)];
+                return Ok(context.map(|(name, value)| (name.to_owned(), value)).into());
             }
             poller.wait(&wait_reason(&export)).await?;
         }
@@ -116,6 +121,10 @@ impl Controller {
                 .record
                 .clients
                 .retain(|client| !node.is_empty() && client != node);
+            let Record {
+                clients, with_key, ..
+            } = &mut export.record;
+            with_key.retain(|client| clients.contains(client));
             if self.store(&mut export).await?
                 && !export.record.clients.is_empty()
                 && !export.record.may_admit(node)

@@ -16,8 +16,6 @@ use super::names;
 
 const CLAIM_PROPERTIES: [&str; 3] = [NAMESPACE, CLAIM, VOLUME];
 
-/// Replica count used when none is specified.
-pub(super) const DEFAULT_REPLICAS: u8 = 2;
 /// Optional prefix of LINSTOR's parameter names.
 const LINSTOR_PREFIX: &str = "linstor.csi.linbit.com/";
 /// Prefix of the parameters that Kubernetes adds automatically.
@@ -222,8 +220,19 @@ impl Parameters {
     }
 }
 
-/// Returns the parameter `remote` of a VolumeSnapshotClass, which turns its snapshots into backups. Other
-/// parameters are ignored, because classes that release 0.1.0 accepted may have any.
+/// Rejects an unknown parameter of a VolumeSnapshotClass or a VolumeGroupSnapshotClass. A mistyped `remote` would
+/// otherwise give a local snapshot in place of a backup.
+pub(super) fn check_snapshot_class(given: &HashMap<String, String>) -> Result<(), Status> {
+    let is_known = |name: &str| matches!(name, "freeze" | "remote") || name.starts_with(KUBERNETES_PREFIX);
+    match given.keys().filter(|name| !is_known(name)).min() {
+        Some(name) => Err(Status::invalid_argument(format!(
+            "unknown snapshot class parameter {name:?}; the supported parameters are freeze and remote"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the parameter `remote` of a VolumeSnapshotClass, which turns its snapshots into backups.
 pub(super) fn remote(given: &HashMap<String, String>) -> Result<Option<&str>, Status> {
     let value = given.get("remote");
     value.map(|value| object_name("remote", value)).transpose()
@@ -415,9 +424,25 @@ mod tests {
     }
 
     #[test]
+    fn a_snapshot_class_has_only_known_parameters_and_those_of_the_sidecars() {
+        let known = [
+            ("remote", "offsite"),
+            ("freeze", "true"),
+            ("csi.storage.k8s.io/volumesnapshot/name", "a"),
+            ("csi.storage.k8s.io/volumegroupsnapshotcontent/name", "b"),
+        ];
+        check_snapshot_class(&map(&known)).unwrap();
+        for name in ["remot", "Remote", "type"] {
+            let error = check_snapshot_class(&map(&[(name, "offsite")])).unwrap_err();
+            assert_eq!(error.code(), tonic::Code::InvalidArgument);
+            assert!(error.message().contains(&format!("{name:?}")), "{error}");
+        }
+    }
+
+    #[test]
     fn invalid_remote_is_rejected_instead_of_taking_a_local_snapshot() {
         assert_eq!(remote(&map(&[("remote", "offsite")])).unwrap(), Some("offsite"));
-        assert_eq!(remote(&map(&[("other", "1")])).unwrap(), None);
+        assert_eq!(remote(&map(&[])).unwrap(), None);
         for bad in ["", "s3://bucket"] {
             remote(&map(&[("remote", bad)])).unwrap_err();
         }

@@ -1,7 +1,7 @@
 //! Volumes that are restored from backups. A restore usually takes longer than one `CreateVolume` call, so
 //! each call continues to wait for the job of the previous one.
 
-use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState, RestoreRequest};
+use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState, RestoreSpec};
 use stor_api::{calls, size};
 use stor_proto::csi;
 use tonic::{Code, Status};
@@ -21,7 +21,7 @@ impl Controller {
         name: &str,
         range: Option<&csi::CapacityRange>,
         parameters: &Parameters,
-        spec: impl Fn(u64, u64) -> RestoreRequest,
+        spec: impl Fn(u64, u64) -> RestoreSpec,
     ) -> Result<(BackupJob, u64), Status> {
         let jobs = self.jobs(None).await?;
         // The remote is not consulted once the volume exists. A final error from it would leak the volume.
@@ -36,8 +36,7 @@ impl Controller {
         let bytes = at_least(range, backup.size_bytes)?;
         let spec = spec(bytes, backup.size_bytes);
         let backup = id.of_tenant(&self.tenant);
-        let call = |spec: &RestoreRequest| calls::restore_backup_with(backup, spec);
-        Ok((self.send_copy(spec, call).await?, bytes))
+        Ok((self.send(calls::restore_backup(backup, &spec)).await?, bytes))
     }
 
     /// The error for a backup that does not exist or is not visible.

@@ -4,7 +4,8 @@
 //! is rejected, the new volume is deleted again. Kubernetes could otherwise never delete it, because it
 //! learns a volume's id only from a successful `CreateVolume` call.
 
-use stor_api::client::{Error, Wish};
+use stor_api::calls;
+use stor_api::client::Error;
 use stor_api::objects::{SCHEDULE_PROPERTY, VolumeChange};
 use tonic::Status;
 
@@ -30,7 +31,10 @@ impl Controller {
             properties: Some([(SCHEDULE_PROPERTY.to_owned(), schedule.clone())].into()),
             ..VolumeChange::default()
         };
-        let planned = self.client().plan(&Wish::ChangeVolume { name, change }).await;
+        let planned = self
+            .client()
+            .send(calls::change_volume(name, change).dry_run())
+            .await;
         let Some(rejection) = planned.err().filter(is_rejected_by_schedule) else {
             return Ok(());
         };

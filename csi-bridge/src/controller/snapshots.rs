@@ -2,7 +2,7 @@
 
 use stor_api::calls;
 use stor_api::client::{Error, Filter};
-use stor_api::objects::{Snapshot, SnapshotSpec, SnapshotState, SnapshotsRequest};
+use stor_api::objects::{Snapshot, SnapshotSpec, SnapshotState, SnapshotsSpec};
 use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -101,8 +101,8 @@ impl Controller {
         let id = snapshots
             .first()
             .map_or_else(String::new, |one| names::snapshot_id(&one.volume, &one.name));
-        let spec = SnapshotsRequest::new(snapshots, freeze);
-        let begun = self.client().send(calls::request_snapshots(&spec)).await;
+        let spec = SnapshotsSpec { snapshots, freeze };
+        let begun = self.client().send(calls::create_snapshots(&spec)).await;
         begun.map_err(|error| refusal_status(&error))?;
         let mut poller = Poller::new(until, format!("snapshot {id}"));
         loop {
@@ -164,7 +164,7 @@ impl Controller {
             return Ok(());
         };
         let _guard = self.locks.try_lock(format!("snapshot {name}"))?;
-        ignore_not_found(self.client().delete_snapshot(volume, name).await)
+        ignore_not_found(self.client().send(calls::delete_snapshot(volume, name)).await)
     }
 
     /// The `ListSnapshots` call. A backup is found only by its id, so that a listing does not depend on remotes.

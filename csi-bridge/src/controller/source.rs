@@ -17,7 +17,7 @@ impl Controller {
         volume: &str,
         parameters: &Parameters,
     ) -> Result<(), Status> {
-        let details = self.client().volume_details(volume).await;
+        let details = self.client().volume(volume).await;
         let details = details.map_err(|error| status(&error))?;
         check_source(details.encrypted, &details.properties, parameters)
     }

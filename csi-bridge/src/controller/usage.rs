@@ -67,7 +67,7 @@ fn changes(
 }
 
 impl Controller {
-    /// Updates the properties of a volume that was bound statically, edited, or created by an older driver. A
+    /// Updates the properties of a volume that was bound statically or edited, or that lacks some of them. A
     /// failure does not keep the pod from starting.
     pub(super) async fn record_usage(&self, volume: &Volume, request: &csi::ControllerPublishVolumeRequest) {
         let changes = changes(&volume.properties, request);

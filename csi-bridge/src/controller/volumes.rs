@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use stor_api::calls;
 use stor_api::client::{Error, Filter};
-use stor_api::objects::{Volume, VolumeChange, VolumeDetails, VolumeState};
+use stor_api::objects::{Volume, VolumeChange, VolumeState};
 use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::Status;
@@ -21,20 +21,11 @@ use crate::wait::Poller;
 impl Controller {
     /// Fetches a volume. Returns `NOT_FOUND` unless it exists and belongs to this tenant.
     pub(super) async fn volume(&self, id: &str) -> Result<Volume, Status> {
-        Ok(self.volume_details(id).await?.volume)
-    }
-
-    /// Like [`Self::volume`], with all fields.
-    pub(super) async fn volume_details(&self, id: &str) -> Result<VolumeDetails, Status> {
         let absent = || Status::not_found(format!("volume {id} not found"));
         if !names::is_volume(id) {
             return Err(absent());
         }
-        let volume = self
-            .client()
-            .volume_details(id)
-            .await
-            .map_err(|error| status(&error))?;
+        let volume = self.client().volume(id).await.map_err(|error| status(&error))?;
         if volume.state == VolumeState::Deleting {
             return Err(absent());
         }
@@ -42,7 +33,7 @@ impl Controller {
     }
 
     pub(super) async fn change(&self, name: &str, change: &VolumeChange) -> Result<Volume, Status> {
-        let changed = self.client().change_volume(name, change).await;
+        let changed = self.client().send(calls::change_volume(name, change)).await;
         changed.map_err(|error| status(&error))
     }
 
@@ -51,7 +42,7 @@ impl Controller {
             size_bytes: Some(bytes),
             ..VolumeChange::default()
         };
-        let changed = self.client().change_volume(name, &change).await;
+        let changed = self.client().send(calls::change_volume(name, &change)).await;
         changed.map_err(|error| expansion_status(&error))?;
         let mut poller = Poller::new(until, format!("volume {name}"));
         loop {
@@ -119,7 +110,7 @@ impl Controller {
         if let Some(restore) = latest_restore(&jobs, name) {
             self.cancel_job(restore).await?;
         }
-        ignore_not_found(self.client().retire_volume(name).await)?;
+        ignore_not_found(self.client().send(calls::retire_volume(name)).await)?;
         self.delete_local_snapshots(name).await
     }
 

@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::{Api, Resource as _, ResourceExt as _};
 use serde_json::json;
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::NodeState;
 
@@ -250,7 +251,7 @@ impl Failover<'_> {
             export.record.clients.remove(node);
             return exports.store(&mut export).await.map(drop);
         }
-        match self.stor.current().detach(volume, node, true).await {
+        match self.stor.current().send(calls::detach(volume, node, true)).await {
             Err(Error::NotFound { .. }) => Ok(()),
             result => result.with_context(|| format!("cannot fence volume {volume}")),
         }

@@ -160,7 +160,7 @@ impl Candidate {
             self.seen_since = now;
         }
         let spec = lease.spec.clone().unwrap_or_default();
-        // The holder's own duration counts, because earlier releases have a longer term.
+        // The holder's own duration counts, as Kubernetes defines it for a Lease.
         let seconds = spec.lease_duration_seconds.unwrap_or(LEASE_SECONDS);
         let is_free = spec.holder_identity.is_none_or(|holder| holder == self.identity)
             || now - self.seen_since >= Duration::from_secs(seconds.unsigned_abs().into());

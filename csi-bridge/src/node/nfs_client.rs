@@ -30,9 +30,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The arguments of an NFS mount.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Share {
     server: SocketAddr,
+    /// `None` if release 0.5.0 has published the volume to this node.
+    key: Option<String>,
     source: String,
     flags: MountFlags,
     options: String,
@@ -70,10 +72,30 @@ impl Share {
         options.extend(MountOptions::of(&mount.flags)?.client);
         Ok(Some(Self {
             server,
+            key: context.get(nfs::MOUNT_KEY).cloned(),
             source: format!("{host}:/{volume}"),
             flags: mounts::options(&mount.flags).0,
             options: mounts::options(&options).1,
         }))
+    }
+
+    /// Mounts under a host name with the key. Only a thread of its own gets that name.
+    fn mount(&self, at: &Path) -> io::Result<()> {
+        let mount = || {
+            if let Some(key) = &self.key {
+                let name = nfs::machine_name(key, rustix::system::uname().nodename().to_bytes());
+                #[expect(deprecated, reason = "it is unsound only for the table of file descriptors")]
+                rustix::thread::unshare(rustix::thread::UnshareFlags::NEWUTS)?;
+                rustix::system::sethostname(name.as_bytes())?;
+            }
+            mounts::mount(Path::new(&self.source), at, "nfs4", self.flags, &self.options)
+        };
+        let joined = std::thread::scope(|scope| {
+            std::thread::Builder::new()
+                .spawn_scoped(scope, mount)
+                .map(std::thread::ScopedJoinHandle::join)
+        });
+        joined?.map_err(|_| io::Error::other("the mount has panicked"))?
     }
 
     fn is(&self, mount: &mounts::Mount) -> bool {
@@ -114,9 +136,7 @@ impl Node {
         let share = share.clone();
         self.on_thread(volume, staging, until, move |at| {
             mounts::create_mount_point(at)
-                .and_then(|()| {
-                    mounts::mount(Path::new(&share.source), at, "nfs4", share.flags, &share.options)
-                })
+                .and_then(|()| share.mount(at))
                 .and_then(|()| operation.keep_unless_cancelled(at))
                 .map_err(|error| share.mount_error(&error))
         })
@@ -254,8 +274,7 @@ mod tests {
             Share::of("kc1.a", &access, &context.into_iter().collect())
         };
         assert!(share(false, None).unwrap().is_none());
-        share(true, None).unwrap_err();
-        share(false, Some("server")).unwrap_err();
+        assert!(share(true, None).is_err() && share(false, Some("server")).is_err());
         let found = share(false, Some("[fd00::1]:2049")).unwrap().unwrap();
         assert_eq!(
             (found.source.as_str(), found.flags),

@@ -183,12 +183,8 @@ impl Satellite {
         let request = local::RenewRequest {
             volume: volume.to_owned(),
         };
-        match self.check_response(self.client.clone().renew(request).await) {
-            Ok(_) => self.condition(volume).await,
-            // A satellite before release 0.5.0.
-            Err(unknown) if unknown.code() == Code::Unimplemented => Ok(condition),
-            Err(error) => Err(error),
-        }
+        self.check_response(self.client.clone().renew(request).await)?;
+        self.condition(volume).await
     }
 
     /// Whether the volume has never been used and may therefore be formatted.

@@ -69,7 +69,7 @@ fn abort_if_over_limit(running: Option<&Running>, limit: Duration) {
         std::io::stderr(),
         "{}: still running after {elapsed:?} of CPU time (limit {limit:?}) on input {}",
         running.entry,
-        crate::hex(&running.input)
+        hex::encode(&running.input)
     );
     drop(written);
     std::process::abort();

@@ -53,6 +53,12 @@ pub struct Description {
     pub complete: bool,
     /// Names of the cluster's controllers.
     pub controllers: Vec<String>,
+    /// What only the CA's key restores, each with its remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sealed: Vec<String>,
+    /// Fingerprint of that CA.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sealed_by: Option<String>,
 }
 
 /// An error while creating, verifying or extracting a backup.
@@ -245,6 +251,8 @@ mod tests {
             controller: "c1".into(),
             complete: true,
             controllers: vec!["c1".into()],
+            sealed: Vec::new(),
+            sealed_by: None,
         }
     }
 

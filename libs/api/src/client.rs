@@ -22,25 +22,21 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::calls::{Call, segment};
-use crate::objects::Page;
+use crate::objects::{NewToken, Page, TokenSpec};
 use crate::problem::Problem;
 
 mod download;
 mod endpoint;
 mod error;
 mod events;
-mod plan;
 mod read;
 mod transfer;
-mod wish;
-mod write;
 
 pub use crate::LOCAL_SOCKET;
 pub use crate::calls::BackupRef;
 pub use download::DownloadError;
 pub use error::{Error, SetupError, Tried};
 pub use events::EventStream;
-pub use wish::Wish;
 
 use endpoint::{Endpoint, EndpointConfig};
 
@@ -205,6 +201,16 @@ impl Client {
         let path = "/ui/link";
         let link: Link = self.call(&reqwest::Method::POST, path, None).await?.read(path)?;
         Ok(link.url)
+    }
+
+    /// Creates an API token. A request without a nonce gets one, so that a retry after a lost response returns the
+    /// same token.
+    pub async fn create_token(&self, spec: &TokenSpec) -> Result<NewToken, Error> {
+        let mut spec = spec.clone();
+        if spec.nonce.is_none() {
+            spec.nonce = stor_pki::nonce().ok();
+        }
+        self.send(crate::calls::create_token(&spec)).await
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {

@@ -1,11 +1,13 @@
 //! The volume properties that describe a Kubernetes claim, and the manifests that recreate it.
 //!
 //! The CSI driver writes the properties, and backups carry them to the standby. A tenant can set them to anything,
-//! so every value is quoted and none goes into a comment.
+//! so every value is quoted if YAML needs it, and none goes into a comment.
 
 use std::collections::BTreeMap;
 
-use crate::objects::{Mirror, VolumeDetails};
+use stor_input::yaml::quote;
+
+use crate::objects::{Mirror, Volume};
 
 /// Default name of the CSI driver.
 pub const DRIVER: &str = "csi.stor.dev";
@@ -50,7 +52,7 @@ impl Mirror {
     }
 }
 
-impl VolumeDetails {
+impl Volume {
     /// Like [`Mirror::manifests`], if the volume was made for a claim.
     pub fn manifests(&self) -> Option<String> {
         let claimed = Claimed {
@@ -157,16 +159,6 @@ spec:
 "#
         )
     }
-}
-
-/// A double-quoted scalar in ASCII. JSON's quoting would keep characters that YAML takes as line breaks.
-fn quote(text: &str) -> String {
-    let escaped = text.chars().map(|character| match character {
-        '"' | '\\' => format!("\\{character}"),
-        ' '..='~' => character.to_string(),
-        _ => format!("\\U{:08X}", u32::from(character)),
-    });
-    format!("\"{}\"", escaped.collect::<String>())
 }
 
 #[cfg(test)]

@@ -31,7 +31,6 @@ pub struct PoolReplacement {
 /// More space for an LVM thin pool. With no field set, it takes the new space of its disks that have grown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct PoolExtension {
     /// Unused disks to add. A disk that the pool already has is accepted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

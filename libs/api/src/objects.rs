@@ -12,8 +12,6 @@ mod cluster;
 mod disk;
 mod engine;
 mod enrollment;
-mod format;
-mod freeze;
 mod io;
 mod locality;
 mod login;
@@ -37,18 +35,13 @@ pub use annotation::{Annotation, is_linstor_definition};
 pub use backup::{
     Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME, LastBackup, RestoreInto,
 };
-pub use checksums::{ChecksumChange, ChecksumState, ChecksumStatus, Checksums, DamagedSnapshot, PoolDetails};
-pub use cluster::{ClusterName, StatusDetails};
-pub use disk::{DiskDetails, DiskPool, ExtensionStatus};
+pub use checksums::{ChecksumChange, ChecksumState, ChecksumStatus, Checksums, DamagedSnapshot};
+pub use cluster::ClusterName;
+pub use disk::{Disk, DiskPool, ExtensionStatus};
 pub use engine::{
     Engine, EngineIssue, EngineRollbackSpec, EngineRollout, EngineRolloutState, EngineUpgradeSpec,
 };
 pub use enrollment::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, MemberRole, TokenRenewed};
-pub use format::{
-    AdoptionRequest, ClassDetails, ClassRequest, DEFAULT_SECTOR_SIZE, PlacementRules, Rekey, VolumeDetails,
-    VolumeRequest,
-};
-pub use freeze::{SnapshotDetails, SnapshotFreeze, SnapshotsRequest};
 pub use io::{ClusterHistory, IoRates, IoReport, IoSample, NamedIo, PoolHistory, PoolLoad, UsageSample};
 pub use locality::{LOCALITY_PROPERTY, Locality, LocalityStatus};
 pub use login::{
@@ -59,30 +52,30 @@ pub use mirror::{
     MirrorSwitch, MirrorsSwitched,
 };
 pub use node::{
-    Disk, Mount, Node, NodeChange, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
-    Transport,
+    CANDIDATE_PROPERTY, DEFAULT_CONTROLLERS, Mount, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec,
+    NodeState, Transport,
 };
 pub use node_check::{CheckResult, NodeCheck, NodeFinding, StopCheck, StopObstacle};
-pub use plan::{CONFIRMED_HEADER, Consequence, ConsequenceKind, PLAN_CHANGED, PlanDetails};
+pub use plan::{CONFIRMED_HEADER, Consequence, ConsequenceKind, PLAN_CHANGED, PlacementVerdict, Plan};
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
-pub use remote::{AccessKey, Remote, RemoteChange, RemoteSpec, Secret};
+pub use remote::{AccessKey, HandOver, Remote, RemoteChange, RemoteSpec, Secret};
 pub use schedule::{
-    SCHEDULE_PROPERTY, Schedule, ScheduleChange, ScheduleFailure, ScheduleRun, ScheduleSpec, ScheduleState,
-    ScheduleTarget,
+    COPY_OF_PROPERTY, SCHEDULE_PROPERTY, Schedule, ScheduleChange, ScheduleFailure, ScheduleRun,
+    ScheduleSpec, ScheduleState, ScheduleTarget,
 };
 pub use settings::{ClassChange, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SILENCE_TIMEOUT_MS, ReplicaCountChange};
 pub use snapshot::{
-    RestoreRequest, RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotPart,
+    RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotFreeze, SnapshotPart,
     SnapshotSpec, SnapshotState, SnapshotsSpec,
 };
 pub use target::{Target, TargetChange, TargetMove, TargetProtocol, TargetSecrets, TargetSpec, TargetState};
-pub use tenant::{Tenant, TenantChange, TenantDetails, TenantSpec};
-pub use token::{Audited, Identity, NewToken, Token, TokenDetails, TokenRequest, TokenRole, TokenSpec};
-pub use trash::{DeletedVolume, KEEP_DELETED_PROPERTY, VolumeName};
+pub use tenant::{Tenant, TenantChange, TenantSpec};
+pub use token::{Audited, Identity, NewToken, Token, TokenRole, TokenSpec};
+pub use trash::{DeletedVolume, KEEP_DELETED_PROPERTY, OverwrittenContent, VolumeName};
 pub use volume::{
-    Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Counters, Deletion, Limits,
-    PlacementVerdict, Plan, Replica, ReplicaSpec, ReplicaState, Scrub, ScrubSpec, ScrubState, Tombstone,
-    TombstoneState, Volume, VolumeAdoption, VolumeChange, VolumeSpec, VolumeState,
+    Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Counters, DEFAULT_SECTOR_SIZE, Deletion,
+    Limits, PlacementRules, Rekey, Replica, ReplicaSpec, ReplicaState, Scrub, ScrubSpec, ScrubState,
+    Tombstone, TombstoneState, Volume, VolumeAdoption, VolumeChange, VolumeSpec, VolumeState,
 };
 pub use webhook::{Webhook, WebhookDelivery, WebhookFormat, WebhookSpec};
 
@@ -205,6 +198,9 @@ pub struct Check {
 /// A summary of the cluster's status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Status {
+    /// Name of the cluster, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_name: Option<String>,
     /// ID of the cluster.
     pub cluster_id: String,
     /// Software version of the leader.

@@ -33,12 +33,4 @@ impl Problem {
     pub fn code(&self) -> &str {
         self.kind.rsplit(':').next().unwrap_or_default()
     }
-
-    /// Whether the request was refused because a controller is too old for it, or for one of its fields.
-    pub fn needs_upgrade(&self) -> bool {
-        self.title.ends_with("every controller is upgraded")
-            || [&self.title, &self.detail]
-                .iter()
-                .any(|text| text.contains("unknown field"))
-    }
 }

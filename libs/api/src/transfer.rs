@@ -7,7 +7,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::objects::VolumeRequest;
+use crate::objects::VolumeSpec;
 
 /// The unit of the content checksum, and of the search for zeroes.
 pub const BLOCK_BYTES: usize = 64 << 10;
@@ -25,17 +25,16 @@ static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 /// Request to create a volume from data that the client sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ImportRequest {
     /// A new UUID, chosen by the client. Repeating the request with it returns the same transfer.
     pub id: String,
     /// The volume to create.
-    pub volume: VolumeRequest,
+    pub volume: VolumeSpec,
 }
 
 impl ImportRequest {
     /// The import `id` into a new volume.
-    pub fn new(id: String, volume: VolumeRequest) -> Self {
+    pub fn new(id: String, volume: VolumeSpec) -> Self {
         Self { id, volume }
     }
 }
@@ -43,7 +42,6 @@ impl ImportRequest {
 /// Request to read a snapshot, or the current contents of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ExportRequest {
     /// A new UUID, chosen by the client. Repeating the request with it returns the same transfer.
     pub id: String,
@@ -64,7 +62,6 @@ impl ExportRequest {
 /// The client's statement that it has sent all data of an import.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ImportSummary {
     /// The content checksum of the data that was sent, as 64 hexadecimal digits.
     pub checksum: String,
@@ -85,7 +82,6 @@ impl ImportSummary {
 /// The state of a transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum TransferState {
     /// The snapshot of an export is being taken.
     #[default]
@@ -102,7 +98,6 @@ pub enum TransferState {
 
 /// An import or an export.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Transfer {
     /// Transfer ID.
     pub id: String,

@@ -40,7 +40,7 @@ impl PublicKey {
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -48,21 +48,9 @@ impl FromStr for PublicKey {
     type Err = ParseKeyError;
 
     fn from_str(text: &str) -> Result<Self, ParseKeyError> {
-        let invalid = || ParseKeyError(text.chars().take(80).collect());
-        let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-        let digit = |digit: u8| {
-            char::from(digit)
-                .to_digit(16)
-                .and_then(|value| u8::try_from(value).ok())
-        };
-        let bytes: Option<Vec<u8>> = pairs
-            .iter()
-            .map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?))
-            .collect();
-        match bytes.and_then(|bytes| bytes.try_into().ok()) {
-            Some(key) if rest.is_empty() => Ok(Self(key)),
-            _ => Err(invalid()),
-        }
+        hex::FromHex::from_hex(text)
+            .map(Self)
+            .map_err(|_| ParseKeyError(text.chars().take(80).collect()))
     }
 }
 

@@ -76,11 +76,11 @@ async fn format_1_is_restored_overwritten_continued_and_deleted() {
     }
 }
 
-/// Release 0.3.0 wrote `mirrored`, and 0.4.0 `sites`. In both, a group of two volumes has one run, is demoted,
-/// is promoted in another cluster, and has two runs there.
+/// Release 0.3.0 wrote `mirrored`, 0.4.0 `sites` and 0.5.0 `named-sites`. In each, a group of two volumes has one
+/// run, is demoted, is promoted in another cluster, and has two runs there.
 #[tokio::test]
 async fn mirror_records_keep_their_encoding_and_lineage() {
-    for name in ["mirrored", "sites"] {
+    for name in ["mirrored", "sites", "named-sites"] {
         check_mirror_records(name).await;
     }
 }
@@ -127,7 +127,13 @@ async fn check_mirror_records(name: &str) {
 
 #[tokio::test]
 async fn site_files_keep_their_encoding_and_claims_their_holder() {
-    let (copy, repository) = open_copy("sites", None).await;
+    for name in ["sites", "named-sites"] {
+        check_site_files(name).await;
+    }
+}
+
+async fn check_site_files(name: &str) {
+    let (copy, repository) = open_copy(name, None).await;
     let sites = repository.exchange(&Exchange::default()).await.unwrap().others;
     assert_eq!(sites.len(), 2);
     for site in &sites {

@@ -87,7 +87,7 @@ impl Error {
             }
             ErrorKind::Passphrase => "give the passphrase that the repository was created with",
             ErrorKind::Exists => "choose another name, or delete the existing backup",
-            ErrorKind::Full => "free space on the target, raise its quota, or delete old backups",
+            ErrorKind::Full => "free space on the target, raise its quota, or delete old backups and purge them",
             ErrorKind::Damaged => {
                 "back up the volume under a new name, which repairs the chunks that it still has, and verify this \
                  backup again; if it stays damaged, delete it and use another one"

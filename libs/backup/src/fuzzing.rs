@@ -6,7 +6,7 @@ use crate::format::keys::Keys;
 use crate::format::manifest::Manifest;
 use crate::format::names::{ManifestName, PackId};
 use crate::format::page::Page;
-use crate::format::{PAGE_SPAN, from_hex, records, to_hex};
+use crate::format::{PAGE_SPAN, records};
 use crate::record::Record;
 use crate::settings::Settings;
 
@@ -42,7 +42,6 @@ pub fn objects(input: &[u8]) {
     if let Ok(text) = str::from_utf8(input) {
         assert!(PackId::parse(text).is_none_or(|pack| pack.to_string() == text));
         assert!(ManifestName::parse(text).is_none_or(|name| name.to_string() == text));
-        assert!(from_hex(text).is_none_or(|bytes| to_hex(&bytes).eq_ignore_ascii_case(text)));
         assert!(records::parse_key(text).is_none_or(|backup| records::relative_key(&backup) == text));
     }
 }

@@ -59,6 +59,16 @@ pub struct Deletion {
 }
 
 impl Deletion {
+    /// The deletion of one backup that a user has asked for.
+    pub fn of(volume_id: Uuid, backup: BackupName, snapshot_id: Uuid) -> Self {
+        Self {
+            volume_id,
+            backups: vec![(backup, snapshot_id)],
+            run: None,
+            only_unfinished: false,
+        }
+    }
+
     /// The deletion of what a failed or cancelled backup has uploaded.
     pub fn of_unfinished(description: &Description) -> Self {
         Self {
@@ -200,7 +210,7 @@ pub struct Reply {
     /// Empty, except for [`Operation::List`].
     #[serde(flatten)]
     pub listing: Listing,
-    /// The ID of the repository. A satellite of release 0.2.0 reports none.
+    /// The ID of the repository.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repository_id: Option<Uuid>,
     /// After a test: why the node can restore, but cannot back up.
@@ -267,9 +277,12 @@ pub struct Summary {
     pub uploaded_bytes: u64,
     /// After a scheduled backup: the backups of that schedule and volume, including the new one.
     pub owned: Vec<OwnedBackup>,
-    /// The node has honoured [`Description::full`], which a satellite of release 0.2.0 ignores.
+    /// The node has honoured [`Description::full`]. A controller of release 0.5.0 requires this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_full: bool,
+    /// The job has failed for lack of space in the remote.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_remote_full: bool,
     /// The job has failed because its backup is damaged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub found_damage: bool,

@@ -1,7 +1,8 @@
 //! Validation and normalization of [`Settings`]. No error repeats its input, which may contain a secret.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use reqwest::Url;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -16,6 +17,18 @@ const MAX_KEY: usize = 256;
 const MAX_SESSION_TOKEN: usize = 8 << 10;
 const MAX_PASSPHRASE: usize = 1 << 10;
 const MAX_CERTIFICATES: usize = 256 << 10;
+
+/// The characters that are escaped in a segment of a normalized URL.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~')
+    .remove(b'+')
+    .remove(b'=')
+    .remove(b',')
+    .remove(b':')
+    .remove(b'@');
 
 /// A parsed repository URL.
 #[derive(Debug)]
@@ -78,14 +91,7 @@ impl fmt::Display for Location {
         };
         write!(f, "{scheme}://{host}")?;
         for segment in path {
-            f.write_char('/')?;
-            for byte in segment.bytes() {
-                if byte.is_ascii_alphanumeric() || b"-._~+=,:@".contains(&byte) {
-                    f.write_char(byte.into())?;
-                } else {
-                    write!(f, "%{byte:02X}")?;
-                }
-            }
+            write!(f, "/{}", utf8_percent_encode(segment, ESCAPED))?;
         }
         Ok(())
     }
@@ -106,26 +112,21 @@ fn is_bucket(name: &str) -> bool {
 fn segments(path: &str) -> std::result::Result<Vec<String>, &'static str> {
     let mut segments = Vec::new();
     for encoded in path.split('/') {
-        let mut decoded = Vec::new();
-        let mut bytes = encoded.bytes();
-        while let Some(mut byte) = bytes.next() {
-            if byte == b'%' {
-                let mut digit = || char::from(bytes.next()?).to_digit(16);
-                let value = digit()
-                    .zip(digit())
-                    .and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
-                byte = value.ok_or("a percent sign is not followed by two hexadecimal digits")?;
-            }
-            decoded.push(byte);
+        // The decoder would keep a malformed escape as text.
+        let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+        if !encoded.split('%').skip(1).all(is_escape) {
+            return Err("a percent sign is not followed by two hexadecimal digits");
         }
-        let segment = String::from_utf8(decoded).map_err(|_| "the path is not UTF-8")?;
-        match segment.as_str() {
+        let segment = percent_decode_str(encoded)
+            .decode_utf8()
+            .map_err(|_| "the path is not UTF-8")?;
+        match &*segment {
             "" | "." => {}
             ".." => return Err("the path contains `..`"),
             text if text.contains(|c: char| c == '/' || c.is_control()) => {
                 return Err("the path contains a control character or an encoded slash");
             }
-            _ => segments.push(segment),
+            _ => segments.push(segment.into_owned()),
         }
     }
     Ok(segments)

@@ -42,6 +42,9 @@ pub struct Description {
     pub sequence: Option<u64>,
     /// ID of the cluster.
     pub cluster_id: Uuid,
+    /// ID of the tenant. Releases before 0.6.0 wrote none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant_id: Option<String>,
     /// Size of the data in bytes.
     pub size_bytes: u64,
     /// When the snapshot was taken, in RFC 3339.

@@ -59,6 +59,25 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the settings with empty secrets. They open no repository that needs a secret.
+    #[must_use]
+    pub fn without_secrets(&self) -> Self {
+        let empty = || Secret(String::new());
+        Self {
+            credentials: self.credentials.as_ref().map(|credentials| match credentials {
+                Credentials::AccessKey { .. } => Credentials::AccessKey {
+                    id: empty(),
+                    secret: empty(),
+                    session_token: None,
+                },
+                Credentials::Instance => Credentials::Instance,
+            }),
+            passphrase: self.passphrase.as_ref().map(|_| empty()),
+            proxy: self.public_proxy(),
+            ..self.clone()
+        }
+    }
+
     /// Returns the URL of the proxy without its user and password.
     pub fn public_proxy(&self) -> Option<String> {
         let proxy = self.proxy.as_deref()?;

@@ -15,7 +15,7 @@ use crate::format::keys::Keys;
 use crate::format::manifest::{self, Manifest, PageRef};
 use crate::format::names::{ManifestName, PackId};
 use crate::format::page::Page;
-use crate::format::{BlobId, from_hex, records, to_hex};
+use crate::format::{BlobId, records};
 use crate::index;
 use crate::progress::{Progress, Throttle};
 use crate::record::{BackupName, Record};
@@ -182,13 +182,13 @@ impl Volume {
     pub(crate) async fn repairs(&self) -> Result<BTreeSet<BlobId>> {
         let directory = self.directory(REPAIRS);
         let ids = self.store.list_all(&directory, |object| {
-            BlobId::try_from(from_hex(&object.name)?).ok()
+            BlobId::try_from(hex::decode(&object.name).ok()?).ok()
         });
         Ok(ids.await?.into_iter().collect())
     }
 
     pub(crate) fn repair_key(&self, id: &BlobId) -> String {
-        self.key(REPAIRS, to_hex(id))
+        self.key(REPAIRS, hex::encode(id))
     }
 
     /// Returns `None` if the manifest does not exist.

@@ -70,13 +70,14 @@ fn the_file_may_have_another_encoding() {
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
-    for content in [
-        &utf16[..],
-        b"\xef\xbb\xbfdir = '/srv'",
-        b"# Gr\xf6\xdfe\ndir = '/srv'",
-    ] {
+    for content in [&utf16[..], b"\xef\xbb\xbfdir = '/srv'"] {
         assert_eq!(added(content, "run").unwrap(), "--dir=/srv");
     }
+    let error = added(b"# Gr\xf6\xdfe\ndir = '/srv'", "run").unwrap_err();
+    assert!(
+        error.contains("FILE") && error.contains("not text in UTF-8"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -7,7 +7,6 @@
 
 mod cipher;
 mod data_key;
-mod hex;
 mod passphrase;
 #[cfg(test)]
 mod tests;

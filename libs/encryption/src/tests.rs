@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
 use xts_mode::{Xts128, get_tweak_default};
 
-use crate::{Cipher, DataKey, Error, Passphrase, WrappedKey, hex};
+use crate::{Cipher, DataKey, Error, Passphrase, WrappedKey};
 
 /// The keys of vector 10 of IEEE 1619.
 const KEY: &str = "2718281828459045235360287471352662497757247093699959574966967627\
@@ -174,5 +174,23 @@ proptest! {
         cipher.decrypt(offset, &mut data[..length]);
         cipher.decrypt(offset + u64::from(size), &mut data[length..]);
         prop_assert!(data.iter().all(|byte| *byte == fill));
+    }
+}
+
+#[test]
+fn exposed_key_has_one_spelling_and_is_not_reallocated() {
+    let text = "ab".repeat(64);
+    let exposed = DataKey::from_exposed(&text).unwrap().expose();
+    assert_eq!(
+        (exposed.as_str(), exposed.capacity()),
+        (text.as_str(), text.len())
+    );
+    for malformed in [
+        text.to_uppercase(),
+        "ab".repeat(63),
+        "ab".repeat(65),
+        "+b".repeat(64),
+    ] {
+        assert!(DataKey::from_exposed(&malformed).is_err(), "{malformed}");
     }
 }

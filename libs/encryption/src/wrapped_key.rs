@@ -7,8 +7,8 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
-use crate::data_key::{DATA_KEY_BYTES, random};
-use crate::{DataKey, Error, Passphrase, Result, hex};
+use crate::data_key::{DATA_KEY_BYTES, from_hex, random};
+use crate::{DataKey, Error, Passphrase, Result};
 
 const MAGIC: &str = "stor-key";
 const FORMAT: u32 = 1;
@@ -95,8 +95,8 @@ impl WrappedKey {
             ALGORITHMS.join(":"),
             self.memory_kib,
             self.iterations,
-            hex::encode(&self.salt),
-            hex::encode(&self.nonce)
+            hex::encode(self.salt),
+            hex::encode(self.nonce)
         )
     }
 
@@ -118,9 +118,9 @@ impl WrappedKey {
         let wrapped = Self {
             memory_kib: fields.next()?.parse().ok()?,
             iterations: fields.next()?.parse().ok()?,
-            salt: hex::decode(fields.next()?)?,
-            nonce: hex::decode(fields.next()?)?,
-            sealed: hex::decode(fields.next()?)?,
+            salt: from_hex(fields.next()?)?,
+            nonce: from_hex(fields.next()?)?,
+            sealed: from_hex(fields.next()?)?,
         };
         let is_within_limits = (Params::MIN_M_COST..=MAX_MEMORY_KIB).contains(&wrapped.memory_kib)
             && (1..=MAX_ITERATIONS).contains(&wrapped.iterations);
@@ -146,6 +146,6 @@ impl FromStr for WrappedKey {
 
 impl fmt::Display for WrappedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.header(), hex::encode(&self.sealed))
+        write!(f, "{}:{}", self.header(), hex::encode(self.sealed))
     }
 }

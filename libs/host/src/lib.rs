@@ -1,4 +1,4 @@
-//! Host helpers shared by Stor's programs. Nothing here knows about clusters or volumes.
+//! Helpers shared by Stor's programs: the host, and the rule for their releases. Nothing here knows about clusters or volumes.
 
 use std::error::Error;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,6 +13,7 @@ pub mod logging;
 pub mod memory;
 pub mod mountinfo;
 pub mod process;
+pub mod release;
 
 /// Locks a mutex and ignores poisoning, because a panic aborts a release build.
 pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

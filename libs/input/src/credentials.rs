@@ -235,13 +235,32 @@ impl AccessKey {
     }
 }
 
-/// The passphrase in a file: its text without the byte-order mark and the trailing line breaks. Spaces count.
-pub fn passphrase(text: &str) -> Result<&str, InvalidSecret> {
+/// The passphrase of a backup repository, from the bytes of its file: the text without the byte-order mark and the
+/// trailing line breaks. Spaces count.
+///
+/// This is a key format, described in `docs/reference/backup-format.md`. Any bytes are accepted, and a change of
+/// any guess below would lock the repositories whose file depends on it.
+pub fn passphrase(bytes: &[u8]) -> Result<String, InvalidSecret> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+        String::from_utf16_lossy(&units)
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        // Without a mark, UTF-16 shows in the zero byte of its first ASCII character.
+        [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes),
+        [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => match str::from_utf8(rest) {
+            Ok(text) => text.to_owned(),
+            Err(_) => rest.iter().copied().map(char::from).collect(),
+        },
+    };
     let passphrase = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
     if passphrase.trim().is_empty() {
         return Err(InvalidSecret::Empty);
     }
-    Ok(passphrase)
+    Ok(passphrase.to_owned())
 }
 
 #[cfg(test)]
@@ -297,9 +316,27 @@ mod tests {
     #[test]
     fn a_passphrase_keeps_its_spaces() {
         for text in [" a b ", " a b \n", "\u{feff} a b \r\n"] {
-            assert_eq!(passphrase(text), Ok(" a b "));
+            assert_eq!(passphrase(text.as_bytes()).unwrap(), " a b ");
         }
-        assert_eq!(passphrase("\u{feff}\n"), Err(InvalidSecret::Empty));
+        assert_eq!(passphrase("\u{feff}\n".as_bytes()), Err(InvalidSecret::Empty));
+    }
+
+    /// Never change an expected value: repositories are encrypted with it.
+    #[test]
+    fn the_bytes_of_a_passphrase_file_keep_their_meaning() {
+        for (bytes, expected) in [
+            (&b"\x9c\x00\xff\x80\r\x01\n"[..], "\u{9c}\0\u{ff}\u{80}\r\u{1}"),
+            (b"Gr\xf6\xdfe\r\n", "Größe"),
+            (b"\xef\xbb\xbf\xc3\xb6\xff", "\u{c3}\u{b6}\u{ff}"),
+            (b"a\0\xf6\0\r\0\n\0", "aö"),
+            (b"\0a\0\xf6\0\n", "aö"),
+            (b"\xff\xfe\xf6\0a\0", "öa"),
+            (b"\xfe\xff\0\xf6\0a", "öa"),
+            // Binary data that looks like UTF-16, with an unpaired surrogate and an odd length.
+            (b"\x41\x00\x00\xd8\x34\x12\x99", "A\u{fffd}\u{1234}"),
+        ] {
+            assert_eq!(passphrase(bytes).unwrap(), expected);
+        }
     }
 
     proptest! {

@@ -112,6 +112,11 @@ const PACKINGS: Signatures<Packing> = &[
     (0, b"\x3a\xff\x26\xed", Packing::Other("an Android sparse image")),
     (0, b"partclone-image", Packing::Other("a Partclone image")),
     (0, b"rbd image v2\n", Packing::Other("an RBD export in format 2")),
+    (
+        0,
+        b"\xbe\xba\xfe\xca\0\0\0\0",
+        Packing::Other("the changes of an ESXi snapshot"),
+    ),
     (0, b"rbd diff v", Packing::Other("an RBD diff")),
 ];
 
@@ -157,6 +162,17 @@ pub fn packing(head: &[u8]) -> Option<Packing> {
 pub fn format(head: &[u8]) -> Format {
     let is_descriptor = (has(head, 0, b"#") || has(head, 0, b"version=")) && contains(head, b"createType=");
     identify(head, FORMATS).unwrap_or(if is_descriptor { Format::Vmdk } else { Format::Raw })
+}
+
+/// The format that a lower-case file name promises. The flat extent of a VMware disk and many a `.dmg` file
+/// are raw data, so these promise none.
+pub fn format_of_name(name: &str) -> Option<Format> {
+    use Format::{Qcow, Qcow2, Qed, Raw, Vdi, Vhd, Vhdx, Vmdk};
+    let (stem, extension) = name.rsplit_once('.')?;
+    let named = [Qcow, Qcow2, Qed, Raw, Vdi, Vhd, Vhdx, Vmdk]
+        .into_iter()
+        .find(|format| format.name() == extension);
+    named.filter(|format| *format != Vmdk || !stem.ends_with("-flat"))
 }
 
 /// Whether the last [`FOOTER_BYTES`] of a file make it a DMG image, which has no header.
@@ -327,6 +343,21 @@ mod tests {
                 "{parts:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_name_promises_a_format() {
+        let names = [
+            "vm.qcow2",
+            "vm-000001-sesparse.vmdk",
+            "vm-flat.vmdk",
+            "vm.img",
+            "vmdk",
+        ];
+        assert_eq!(
+            names.map(format_of_name),
+            [Some(Format::Qcow2), Some(Format::Vmdk), None, None, None]
+        );
     }
 
     #[test]

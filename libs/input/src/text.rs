@@ -8,23 +8,18 @@ use std::path::Path;
 /// Largest token, certificate or configuration file, in bytes.
 pub const MAX_FILE_SIZE: u64 = 4 << 20;
 
-/// Decodes UTF-8 or UTF-16, with or without a byte-order mark. Anything else is read as Latin-1.
-pub fn decode(bytes: &[u8]) -> Cow<'_, str> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-        Cow::Owned(String::from_utf16_lossy(&units))
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        // Without a mark, UTF-16 shows in the zero byte of its first ASCII character.
-        [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes),
-        [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => match str::from_utf8(rest) {
-            Ok(text) => Cow::Borrowed(text),
-            Err(_) => rest.iter().copied().map(char::from).collect(),
-        },
+/// Decodes UTF-8, or UTF-16 with a byte-order mark, and drops the mark. The error has the kind
+/// [`io::ErrorKind::InvalidData`]; the caller adds the name of the file.
+pub fn decode(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    // ASCII in UTF-16 without a mark is valid UTF-8. Only its zero bytes tell that it would be misread.
+    if is_malformed || text.contains('\0') {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "it is not text in UTF-8, or in UTF-16 with a byte-order mark",
+        ));
     }
+    Ok(text)
 }
 
 /// Reads at most [`MAX_FILE_SIZE`] bytes; more is an error.
@@ -42,7 +37,7 @@ pub fn read_bytes(source: impl Read) -> io::Result<Vec<u8>> {
 
 /// Reads and [`decode`]s a small file.
 pub fn read(path: &Path) -> io::Result<String> {
-    Ok(decode(&read_bytes(File::open(path)?)?).into_owned())
+    Ok(decode(&read_bytes(File::open(path)?)?)?.into_owned())
 }
 
 /// Escapes the characters that could move the cursor, start a line or reorder text: control characters, line
@@ -73,8 +68,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_utf8_is_latin1() {
-        assert_eq!(decode(b"# Gr\xf6\xdfe"), "# Größe");
+    fn other_encodings_are_refused() {
+        for bytes in [
+            &b"# Gr\xf6\xdfe"[..],
+            b"a\0b\0",
+            b"\0a\0b",
+            b"\xff\xfea",
+            b"\xef\xbb\xbf\xff",
+        ] {
+            assert_eq!(decode(bytes).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        }
     }
 
     #[test]
@@ -93,11 +96,11 @@ mod tests {
         #![proptest_config(crate::tests::seeded())]
 
         #[test]
-        fn every_encoding_decodes_to_the_same_text(text in "[!-~]\\PC{0,40}", mark in "\u{feff}?") {
-            let marked = format!("{mark}{text}");
+        fn every_encoding_decodes_to_the_same_text(text in "[!-~]\\PC{0,40}") {
+            let marked = format!("\u{feff}{text}");
             let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-            for bytes in [marked.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
-                prop_assert_eq!(decode(&bytes), text.as_str());
+            for bytes in [text.clone().into_bytes(), marked.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+                prop_assert_eq!(decode(&bytes).unwrap(), text.as_str());
             }
         }
     }

@@ -26,7 +26,7 @@ use crate::identity::Role;
 use crate::tls::api_server;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// The key exchange groups that every release of Stor offers.
+/// The key exchange groups that Stor's clients offer.
 const STOR_GROUPS: [NamedGroup; 3] = [NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1];
 
 /// The PEM files of an [`ApiCertificate`]. Both may be the same file.
@@ -206,7 +206,7 @@ impl ApiCertificate {
     }
 }
 
-/// Recognizes an [`api_client`](crate::api_client) that trusts the cluster's CA. Released clients send no explicit
+/// Recognizes an [`api_client`](crate::api_client) that trusts the cluster's CA. Such clients send no explicit
 /// signal, and may use the same host name as a browser. But they offer no ALPN protocol, which every browser does.
 /// The groups separate them from other clients without ALPN, such as `openssl s_client`.
 ///

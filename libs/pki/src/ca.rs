@@ -10,6 +10,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber,
 };
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, IpAddr as PkiIp, ServerName};
 use thiserror::Error;
@@ -86,6 +87,40 @@ impl CertificateAuthority {
             issuer: Issuer::new(ca_params(), key),
             pem: pem.to_owned(),
         })
+    }
+
+    /// Encrypts `secret` so that only the holder of this CA's key can read it. `None` without random numbers.
+    pub fn seal(&self, mut secret: Vec<u8>) -> Option<Vec<u8>> {
+        let nonce: [u8; NONCE_LEN] = ring::rand::generate(&ring::rand::SystemRandom::new())
+            .ok()?
+            .expose();
+        let (key, unique) = (self.sealing_key()?, Nonce::assume_unique_for_key(nonce));
+        key.seal_in_place_append_tag(unique, Aad::empty(), &mut secret)
+            .ok()?;
+        Some([&nonce[..], &secret].concat())
+    }
+
+    /// Decrypts the result of [`Self::seal`]. `None` if another CA has sealed it.
+    pub fn unseal(&self, mut sealed: Vec<u8>) -> Option<Vec<u8>> {
+        let (nonce, rest) = sealed.split_first_chunk_mut()?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        Some(
+            self.sealing_key()?
+                .open_in_place(nonce, Aad::empty(), rest)
+                .ok()?
+                .to_vec(),
+        )
+    }
+
+    /// Backups depend on this derivation, so it must never change.
+    fn sealing_key(&self) -> Option<LessSafeKey> {
+        let key = blake3::derive_key(
+            "Stor 2027-01 secrets of a catalogue backup",
+            self.issuer.key().serialized_der(),
+        );
+        UnboundKey::new(&CHACHA20_POLY1305, &key)
+            .ok()
+            .map(LessSafeKey::new)
     }
 
     /// The certificate and private key, for `authority.pem`. This secret gives full access to the cluster.

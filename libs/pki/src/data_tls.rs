@@ -21,7 +21,7 @@ use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig, version};
 
 use crate::credentials::{Credentials, TrustError};
 use crate::identity::{Identity, Role};
-use crate::peer_identity::identity_of;
+use crate::peer_identity::{KeyId, identity_of};
 use crate::verifier::ClusterVerifier;
 
 /// The protocol of a data connection after the handshake, negotiated with ALPN.
@@ -129,10 +129,10 @@ pub fn data_name(node: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(Identity::node(node).dns()).map_err(io::Error::other)
 }
 
-/// Returns the node name from a verified certificate, or `None` if it is not a node certificate.
-pub fn node_of(certificates: Option<&[CertificateDer<'_>]>) -> Option<String> {
-    let (identity, _) = identity_of(certificates)?;
-    (identity.role == Role::Node).then_some(identity.name)
+/// Returns the node name and the key from a verified certificate, or `None` if it is not a node certificate.
+pub fn node_of(certificates: Option<&[CertificateDer<'_>]>) -> Option<(String, KeyId)> {
+    let (identity, key) = identity_of(certificates)?;
+    (identity.role == Role::Node).then_some((identity.name, key))
 }
 
 #[cfg(test)]

@@ -114,21 +114,23 @@ async fn send_join(
     Ok(Credentials::new(key, certificate, trust_bundle)?)
 }
 
-/// Asks the token's cluster about a node's key and about the token. Returns `None` if the controller is of
-/// release 0.1.0. Cancel-safe.
+/// Asks the token's cluster about a node's key and about the token. Cancel-safe.
 pub async fn enrollment_status(
     controllers: &[String],
     token: &JoinToken,
     identity: &Identity,
     key: &PublicKey,
     timeout: Duration,
-) -> Result<Option<proto::EnrollmentStatus>, JoinError> {
+) -> Result<proto::EnrollmentStatus, JoinError> {
     let call = Call::CheckEnrollment(join_request(token, identity, key, &[]));
     let response = call_leader(controllers, &Connector::pinned(token.pin)?, timeout, &call).await;
-    Ok(match response.map_err(|error| error.into_join_error(identity))? {
-        Response::Enrollment(status) => status,
-        Response::Membership(_) | Response::Authority(_) => None,
-    })
+    match response.map_err(|error| error.into_join_error(identity))? {
+        Response::Enrollment(status) => Ok(status),
+        Response::Membership(_) | Response::Authority(_) => Err(CallError::Rejected(
+            "the controller sent an unexpected response".to_owned(),
+        )
+        .into_join_error(identity)),
+    }
 }
 
 fn join_request(
@@ -231,7 +233,7 @@ enum Call {
 
 enum Response {
     Membership(proto::Membership),
-    Enrollment(Option<proto::EnrollmentStatus>),
+    Enrollment(proto::EnrollmentStatus),
     Authority(String),
 }
 
@@ -239,10 +241,9 @@ impl Call {
     async fn send(&self, mut client: MembersClient<Channel>) -> Result<Response, Status> {
         Ok(match self {
             Self::Join(request) => Response::Membership(client.join(request.clone()).await?.into_inner()),
-            Self::CheckEnrollment(request) => match client.check_enrollment(request.clone()).await {
-                Err(status) if status.code() == Code::Unimplemented => Response::Enrollment(None),
-                response => Response::Enrollment(Some(response?.into_inner())),
-            },
+            Self::CheckEnrollment(request) => {
+                Response::Enrollment(client.check_enrollment(request.clone()).await?.into_inner())
+            }
             Self::Renew(request) => Response::Membership(client.renew(request.clone()).await?.into_inner()),
             Self::Authority => {
                 let request = proto::AuthorityRequest {};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::peer_identity::KeyId;
-use crate::token::{hex, unhex};
+use crate::token::unhex;
 
 /// Length of a key ID.
 const KEY_ID_BYTES: usize = 32;
@@ -35,7 +35,7 @@ impl RevokedKeys {
 
     /// The key IDs in the form that the catalogue stores.
     pub fn keys(&self) -> impl Iterator<Item = KeyId> {
-        self.0.iter().map(|key| KeyId(hex(key)))
+        self.0.iter().map(|key| KeyId(hex::encode(key)))
     }
 }
 

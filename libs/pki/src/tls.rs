@@ -68,6 +68,11 @@ impl Trust {
         self.current().credentials.trust_bundle().clone()
     }
 
+    /// Whether the current trust bundle lists the key as revoked.
+    pub fn is_revoked(&self, key: &crate::KeyId) -> bool {
+        self.current().credentials.trust_bundle().revoked.contains(key)
+    }
+
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current().server)
     }

@@ -5,7 +5,7 @@
 //! only this cluster. The catalogue stores a hash of the secret. For a join token, it also records whether
 //! the token was used, so that a token that leaks later cannot be reused.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -24,24 +24,11 @@ pub(crate) fn random<const N: usize>() -> Option<[u8; N]> {
     SystemRandom::new().fill(&mut bytes).ok().map(|()| bytes)
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a String does not fail.
-        let _ok = write!(text, "{byte:02x}");
-        text
-    })
-}
-
+/// Decodes exactly `N` bytes. Only lower-case digits are accepted, so that a token or a key ID has one spelling.
 pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let digits = text.as_bytes();
-    if digits.len() != 2 * N || !digits.iter().all(|d| matches!(d, b'0'..=b'9' | b'a'..=b'f')) {
-        return None;
-    }
     let mut bytes = [0; N];
-    for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(bytes)
+    let is_lower_case = !text.bytes().any(|digit| digit.is_ascii_uppercase());
+    (is_lower_case && hex::decode_to_slice(text, &mut bytes).is_ok()).then_some(bytes)
 }
 
 /// The fingerprint of a CA: the BLAKE3 hash of its certificate.
@@ -61,7 +48,7 @@ pub fn fingerprint(certificate: &CertificateDer<'_>) -> Pin {
 
 impl fmt::Display for Pin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -71,7 +58,7 @@ pub struct TokenId([u8; 6]);
 
 impl fmt::Display for TokenId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -98,7 +85,7 @@ impl Secret {
     /// The hexadecimal BLAKE3 hash that the catalogue stores. The secret has too much entropy to be recovered
     /// from it by brute force.
     pub fn hash(&self) -> String {
-        hex(blake3::hash(&self.0).as_bytes())
+        hex::encode(blake3::hash(&self.0).as_bytes())
     }
 }
 
@@ -153,7 +140,7 @@ fn parse_token(prefix: &str, text: &str) -> Option<(TokenId, Secret, Pin)> {
 }
 
 fn format_token(prefix: &str, id: TokenId, secret: Secret, pin: Pin) -> String {
-    format!("{prefix}-{id}-{}-{pin}", hex(&secret.0))
+    format!("{prefix}-{id}-{}-{pin}", hex::encode(secret.0))
 }
 
 fn random_id_and_secret() -> Result<(TokenId, Secret), TokenError> {
@@ -175,7 +162,7 @@ pub struct AccessToken {
 
 /// Generates a 256-bit random nonce, in hexadecimal, from which an API token is derived.
 pub fn nonce() -> Result<String, TokenError> {
-    Ok(hex(&random::<32>().ok_or(TokenError::Random)?))
+    Ok(hex::encode(random::<32>().ok_or(TokenError::Random)?))
 }
 
 impl AccessToken {
@@ -310,7 +297,7 @@ mod tests {
     #[test]
     fn debug_output_hides_secret() {
         let token = JoinToken::generate(Pin([7; 32])).unwrap();
-        let secret = hex(&token.secret.0);
+        let secret = hex::encode(token.secret.0);
         assert!(!format!("{token:?}").contains(&secret));
         assert_ne!(token.secret.hash(), secret);
     }

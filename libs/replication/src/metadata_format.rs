@@ -64,6 +64,9 @@ const OCCUPIED_AT: u64 = UNCONFIRMED_AT + (24 << 20) / PAGE as u64;
 const TABLE_AT: u64 = UNCONFIRMED_AT + (32 << 20) / PAGE as u64;
 /// The position of the checksum mode in the body of the superblock, after all fields of variable length.
 const MODE_AT: usize = 2048;
+/// The position of the seal. It needs no version, because a satellite that ignores it drops it with its next write of
+/// the superblock.
+const SEAL_AT: usize = MODE_AT - 1;
 /// The position of the log's bounds, after the damaged sectors.
 const BOUNDS_AT: usize = 4000;
 
@@ -326,6 +329,8 @@ pub struct Superblock {
     pub damaged: SectorRuns,
     /// The pages of the checksum log that count (K9).
     pub log: LogBounds,
+    /// The data and its entries were durable when the replica was closed, and no engine has opened it since (K3).
+    pub is_sealed: bool,
 }
 
 /// Whether a replica has checksums.
@@ -437,8 +442,8 @@ impl Superblock {
             out.extend(format.wrapped_key.as_bytes());
         }
         if self.checksums != Mode::Off {
-            out.resize(MODE_AT, 0);
-            out.push(self.checksums as u8);
+            out.resize(SEAL_AT, 0);
+            out.extend([u8::from(self.is_sealed), self.checksums as u8]);
             self.damaged.encode(&mut out);
             if self.log.len > 0 {
                 out.resize(BOUNDS_AT, 0);
@@ -471,6 +476,9 @@ impl Superblock {
             maps: Vec::new(),
             milestone: Milestone(0),
             format: None,
+            is_sealed: body
+                .get(SEAL_AT..=MODE_AT)
+                .is_some_and(|bytes| matches!(bytes, [1, 1 | 2])),
             damaged: SectorRuns::decode(body.get(MODE_AT + 1..).unwrap_or_default()),
             log: LogBounds::decode(body.get(BOUNDS_AT..).unwrap_or_default())?,
             checksums: *[Mode::Off, Mode::Converting, Mode::On]
@@ -512,6 +520,7 @@ impl Superblock {
             checksums: Mode::Off,
             damaged: SectorRuns::default(),
             log: LogBounds::default(),
+            is_sealed: false,
         }
     }
 }

@@ -2,8 +2,7 @@
 //! serves the least redundant first (G5).
 //!
 //! An engine requests a slot with a [`Kind::Ping`] that has a `length`. The `offset` of the response is zero
-//! if it may copy, and otherwise its position in the queue. A replica of release 0.1.0 echoes the request,
-//! and so grants every slot.
+//! if it may copy, and otherwise its position in the queue.
 //!
 //! A slot is a lease, and so is a position in the queue. An engine that hangs or cannot make progress stops
 //! repeating its request and loses both. The limit protects only performance, so nothing is stored, and the

@@ -14,7 +14,7 @@ pub struct ScrubTask {
     pub from: u64,
     /// Number of reports recorded so far. The next report carries this number.
     pub reports: u32,
-    /// Number of findings recorded so far. Only an engine of release 0.3.0 or older needs it.
+    /// Number of findings recorded so far. No engine uses it, but those of release 0.5.0 require the field.
     pub found: u32,
     /// Read rate limit for each replica, in bytes per second.
     pub rate: u64,
@@ -70,7 +70,7 @@ pub struct ScrubReport {
 pub enum ScrubEnd {
     /// The whole volume was compared.
     Complete,
-    /// An engine of release 0.3.0 or older gave up after 256 findings.
+    /// The engine gave up after 256 findings. Only what release 0.3.0 or older has stored has this value.
     #[serde(rename = "too-much")]
     TooManyMismatches,
 }

@@ -2,8 +2,9 @@
 //!
 //! [`nbd`] is the server side of the NBD protocol, as used by QEMU, libnbd, `nbd-client` and the kernel.
 //! [`fuse`] is a file system with exactly one file, the volume, for the kernel's FUSE and loop drivers.
+//! [`rpc`] reads who calls an NFS server.
 //!
-//! Both consist of parsers, encoders and small state machines over byte slices. They own no descriptor,
+//! They consist of parsers, encoders and small state machines over byte slices. They own no descriptor,
 //! thread, clock or large buffer, never block and never access the volume's data. The caller passes in the
 //! bytes from the socket or `/dev/fuse`, performs the requested I/O and sends the resulting bytes.
 //!
@@ -12,3 +13,4 @@
 
 pub mod fuse;
 pub mod nbd;
+pub mod rpc;

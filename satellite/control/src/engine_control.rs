@@ -10,7 +10,8 @@
 //! Engines keep running while the agent is upgraded, so the two may be from different releases. Unknown
 //! fields are ignored, but an unknown message closes the connection. Each side therefore announces its
 //! [`Features`], the engine in its hello and the agent in its configuration, and sends a new message only to
-//! a side that has announced it.
+//! a side that has announced it. The agent refuses an engine by the version in its hello, because releases
+//! that are too old announce the same features.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,7 +28,7 @@ use stor_replication::volume_row::{Change, Rejection, VolumeRow};
 /// Maximum message size in bytes.
 pub const MAX_MESSAGE: usize = 1 << 20;
 
-/// An engine with [`Features::HEARTBEAT`] reports at least this often.
+/// An engine's data thread reports at least this often, so silence means that it hangs.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
 
 /// An engine abandons a handover if none of its requests in flight has completed for this time.
@@ -37,35 +38,13 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// the handover completes requests too.
 pub const MAX_DRAIN: Duration = Duration::from_mins(1);
 
-/// A set of control socket features. A bit is never reused. Release 0.1.0 has none.
+/// A set of control socket features. A bit is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Features(u64);
 
 impl Features {
-    /// The engine's data thread reports every [`HEARTBEAT`], so silence means that it hangs.
-    pub const HEARTBEAT: Self = Self(1);
-
-    /// The engine understands [`Config::encryption`]. Any other engine would store plaintext.
-    pub const ENCRYPTION: Self = Self(1 << 1);
-
-    /// The engine understands [`ToEngine::HandOver`], and takes over connections with `--client`.
-    pub const HANDOVER: Self = Self(1 << 2);
-
-    /// The engine understands [`ToEngine::ResyncNow`].
-    pub const RESYNC_NOW: Self = Self(1 << 3);
-
-    /// The engine confirms regions, and understands [`ScrubTask::accept`].
-    pub const CHECKSUMS: Self = Self(1 << 4);
-
-    /// Every feature of this version.
-    pub const SUPPORTED: Self = Self(
-        Self::HEARTBEAT.0 | Self::ENCRYPTION.0 | Self::HANDOVER.0 | Self::RESYNC_NOW.0 | Self::CHECKSUMS.0,
-    );
-
-    /// Whether all of `features` are in the set.
-    pub fn contains(self, features: Self) -> bool {
-        self.0 & features.0 == features.0
-    }
+    /// The features of this release and of the previous one, which tests each of them.
+    pub const SUPPORTED: Self = Self(0x1f);
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -179,6 +158,10 @@ pub struct Config {
     /// A target exports the device. The engine reports its lease, and leaves requests unanswered when it is fenced.
     #[serde(default, skip_serializing_if = "is_default")]
     pub exported: bool,
+    /// Every write is made durable before it is acknowledged. The initiator of a target would not learn that a power
+    /// cut has taken its unflushed writes, because it simply continues at the next gateway.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub writes_through: bool,
     /// The logical sector size in bytes. Requests that are not aligned to it are rejected.
     #[serde(
         default = "default_sector_size",
@@ -188,7 +171,7 @@ pub struct Config {
     /// The rate limits for local clients.
     #[serde(default)]
     pub limits: Limits,
-    /// How long to wait for a replica. An engine of release 0.1.0 ignores this.
+    /// How long to wait for a replica.
     #[serde(default, skip_serializing_if = "is_default")]
     pub timeouts: Timeouts,
     /// How long the event loop may poll before it sleeps.
@@ -197,8 +180,7 @@ pub struct Config {
     /// The snapshot to create now.
     #[serde(default)]
     pub snapshot: Option<SnapshotTask>,
-    /// The scrub to run or continue. It is not serialized as `scrub`, because older engines that know that
-    /// key would pick a winner between two differing replicas.
+    /// The scrub to run or continue.
     #[serde(default, rename = "comparison")]
     pub scrub: Option<ScrubTask>,
     /// Set if the volume is encrypted and the engine has a device. Only the first configuration counts.
@@ -291,7 +273,7 @@ pub enum FromEngine {
         /// What the engine supports.
         #[serde(default, skip_serializing_if = "is_default")]
         features: Features,
-        /// The engine's version. Empty in release 0.1.0.
+        /// The engine's version. The oldest engines send none, and their hello must be decoded to refuse them.
         #[serde(default, skip_serializing_if = "is_default")]
         version: String,
     },
@@ -380,15 +362,15 @@ pub struct Report {
     /// The requests that have not started, if the replicas have been slower than the clients for some time.
     #[serde(default, skip_serializing_if = "is_default")]
     pub backlog: u32,
-    /// Changes every [`HEARTBEAT`], so that a report is sent. Zero if the agent does not support that.
+    /// Changes every [`HEARTBEAT`], so that a report is sent.
     #[serde(default, skip_serializing_if = "is_default")]
     pub heartbeat: u64,
     /// With [`Config::exported`]: the time since boot until which no newer engine can have served the volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lease_expiry: Option<Duration>,
-    /// Totals for the clients on this node. `None` from an engine of release 0.1.0.
+    /// Totals for the clients on this node.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub clients: Option<Box<ClientCounters>>,
+    pub clients: Box<ClientCounters>,
     /// Totals for each replica. Empty on a secondary.
     #[serde(default, skip_serializing_if = "is_default")]
     pub replicas: Vec<(ReplicaId, ReplicaCounters)>,

@@ -9,6 +9,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::cmsg_space;
+use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -43,30 +44,19 @@ pub fn send(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Resu
             "the descriptors do not fit in the control message buffer",
         ));
     }
-    Ok(sendmsg(
-        socket,
-        &[IoSlice::new(bytes)],
-        &mut control,
-        SendFlags::NOSIGNAL,
-    )?)
+    let message = [IoSlice::new(bytes)];
+    Ok(retry_on_intr(|| {
+        sendmsg(&socket, &message, &mut control, SendFlags::NOSIGNAL)
+    })?)
 }
 
 /// Sends all bytes, with the descriptors attached to the first byte. The socket must be blocking.
 pub fn send_all(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let mut sent = retry(|| send(socket.as_fd(), bytes, fds))?;
+    let mut sent = send(socket.as_fd(), bytes, fds)?;
     while let Some(rest) = bytes.get(sent..).filter(|rest| !rest.is_empty()) {
-        sent += retry(|| send(socket.as_fd(), rest, &[]))?;
+        sent += send(socket.as_fd(), rest, &[])?;
     }
     Ok(())
-}
-
-fn retry(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
-    loop {
-        match call() {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
-        }
-    }
 }
 
 /// Receives bytes and any descriptors attached to them.

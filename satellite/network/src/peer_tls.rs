@@ -77,6 +77,11 @@ impl Peers {
         }
     }
 
+    /// Whether a key has been revoked. A connection that was opened with it must be closed.
+    pub fn is_revoked(&self, key: &stor_pki::KeyId) -> bool {
+        self.trust().is_ok_and(|trust| trust.is_revoked(key))
+    }
+
     fn plain(&self) -> bool {
         self.0.plain.load(Ordering::Relaxed)
     }

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use stor_replication::checksum::Verdict;
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::Digest;
 use stor_replication::wire::{DIGEST, Header, Kind, Status, flags};
@@ -21,8 +20,8 @@ pub const MAX_REQUEST_BYTES: u64 = 4 << 20;
 #[derive(Debug)]
 pub(crate) enum Response {
     Opened(Arc<ReplicaData>),
-    /// A payload, and the flags to add.
-    Bytes(Vec<u8>, u16),
+    /// A payload.
+    Bytes(Vec<u8>),
     /// The range has a damaged sector.
     Damaged,
     /// The end of a hole.
@@ -59,8 +58,8 @@ pub(crate) fn read_range(content: &ReplicaData, request: &Header) -> Result<Resp
         }
         Kind::CopyDigests => content
             .digests(range)
-            .map(|digests| Response::Bytes(encode(&digests), 0)),
-        _ => content.inspect(range).map(|sectors| respond(request, sectors)),
+            .map(|digests| Response::Bytes(encode(&digests))),
+        _ => content.inspect(range).map(with_verdicts),
     };
     match result {
         Ok(response) => Ok(response),
@@ -72,16 +71,9 @@ pub(crate) fn read_range(content: &ReplicaData, request: &Header) -> Result<Resp
     }
 }
 
-fn respond(request: &Header, Sectors { mut data, verdicts }: Sectors) -> Response {
-    if request.kind == Kind::CopyInspect {
-        data.extend(verdicts.iter().map(|verdict| *verdict as u8));
-        return Response::Bytes(data, 0);
-    }
-    match verdicts.iter().max() {
-        Some(Verdict::Verified) => Response::Bytes(data, flags::VERIFIED),
-        Some(Verdict::Damaged) if request.flags & flags::DAMAGED == 0 => Response::Damaged,
-        _ => Response::Bytes(data, 0),
-    }
+fn with_verdicts(Sectors { mut data, verdicts }: Sectors) -> Response {
+    data.extend(verdicts.iter().map(|verdict| *verdict as u8));
+    Response::Bytes(data)
 }
 
 /// Encodes digests in the wire format.

@@ -29,8 +29,7 @@ use crate::state_journal::{self, JOURNAL_VERSION, Journal, PLAIN_VERSION};
 pub struct PoolRecord {
     /// The pool's directory, or its device path for a thin pool.
     pub path: PathBuf,
-    /// The id in the pool's marker. It is nil while the pool is being created from disks, a representation
-    /// that earlier releases can also read.
+    /// The id in the pool's marker. It is nil while the pool is being created from disks.
     pub id: Uuid,
     /// Whether this is an LVM thin pool, in which case the path is `/dev/VG/POOL`.
     #[serde(default)]
@@ -200,7 +199,7 @@ impl Inventory {
             Err(StateFileError::Corrupt(source)) => return Err(InventoryError::Corrupt { path, source }),
             Err(StateFileError::Newer(version)) => return Err(InventoryError::Newer { path, version }),
         };
-        let journal = Journal::new(&path, content.version);
+        let journal = Journal::new(&path);
         Ok(Self {
             path,
             content,
@@ -329,19 +328,6 @@ impl Inventory {
         })?;
         self.content = content;
         Ok(())
-    }
-
-    /// Rewrites the file without journal records, which release 0.1.0 cannot read.
-    pub fn compact(&mut self) -> Result<(), InventoryError> {
-        self.journal.compact(|version| {
-            encode(
-                &self.path,
-                &Content {
-                    version,
-                    ..self.content.clone()
-                },
-            )
-        })
     }
 }
 

@@ -454,13 +454,6 @@ impl Node {
                 .wait_for_local_replica_removal(Instant::now() + REPLICA_RELEASE_TIMEOUT)
                 .await;
         }
-        let compacted = [
-            self.store.compact().map_err(AgentError::from),
-            self.storage.compact_inventory().map_err(AgentError::from),
-        ];
-        for error in compacted.into_iter().filter_map(Result::err) {
-            tracing::warn!(%error, "cannot compact a state file");
-        }
     }
 }
 

@@ -41,6 +41,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use self::session::{PROTOCOL, Session, SessionChannels};
 use self::storage::Storage;
 use crate::attach::builds::{BuildError, Builds};
+use crate::attach::engine_release::AdoptError;
 use crate::attach::kernel::KernelDevices;
 use crate::attach::keys::Keys;
 use crate::attach::{Context, Volumes, transports};
@@ -157,9 +158,9 @@ pub enum AgentError {
     /// The kernel's boot id cannot be read.
     #[error("cannot read the kernel's boot id: {0}; is /proc mounted?")]
     BootId(#[source] io::Error),
-    /// The process list in `/proc` cannot be read.
-    #[error("cannot list the running engines: {0}; is /proc mounted?")]
-    Processes(#[source] io::Error),
+    /// See [`AdoptError`].
+    #[error(transparent)]
+    Adopt(#[from] AdoptError),
     /// The thread for the controller session cannot be started.
     #[error("cannot start a thread for the session with the controllers: {0}")]
     Session(#[source] io::Error),
@@ -262,7 +263,7 @@ pub async fn run(
         keys,
         changed: Arc::clone(&changed),
     };
-    let volumes = Volumes::find(Arc::new(context)).map_err(AgentError::Processes)?;
+    let volumes = Volumes::find(Arc::new(context)).map_err(AdoptError::Processes)?;
     let (done, storage_done) = mpsc::channel(CHANNEL_CAPACITY);
     let storage = Storage::new(&paths, &boot_id, inventory, server, done);
     let (desired, desired_receiver) = mpsc::channel(CHANNEL_CAPACITY);

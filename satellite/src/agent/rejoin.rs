@@ -23,6 +23,7 @@ use super::enrollment::{CredentialFiles, EnrollmentError};
 use super::probe::ProbeListener;
 use super::reset::{self, ResetError};
 use super::{AgentError, Options, ShutdownMode};
+use crate::attach::engine_release;
 use crate::state_dir::{Paths, StateDir, StateDirError};
 
 /// Timeout for asking the leader. Certificate renewal does not wait for it.
@@ -55,15 +56,11 @@ enum Verdict {
 }
 
 /// `cluster` is the ID in the stored desired state, if there is one.
-fn verdict(status: Option<&EnrollmentStatus>, cluster: &str, is_token_new: bool) -> Verdict {
+fn verdict(status: &EnrollmentStatus, cluster: &str, is_token_new: bool) -> Verdict {
     let unchanged = if is_token_new {
         Verdict::Join
     } else {
         Verdict::Keep
-    };
-    // A controller of release 0.1.0 cannot tell.
-    let Some(status) = status else {
-        return unchanged;
     };
     match status.key() {
         _ if !status.token_error.is_empty() => Verdict::TokenRejected,
@@ -156,8 +153,7 @@ impl StateWatch {
                 return None;
             }
         };
-        let verdict = verdict(status.as_ref(), &self.cluster.borrow(), is_new);
-        let status = status.unwrap_or_default();
+        let verdict = verdict(&status, &self.cluster.borrow(), is_new);
         let remedy = token_remedy(&options.node);
         let problem = match verdict {
             Verdict::Join if options.rejoin => return Some(Action::Join(token)),
@@ -194,11 +190,7 @@ fn token_remedy(node: &str) -> String {
     )
 }
 
-async fn ask(
-    options: &Options,
-    token: &JoinToken,
-    key: &PublicKey,
-) -> Result<Option<EnrollmentStatus>, JoinError> {
+async fn ask(options: &Options, token: &JoinToken, key: &PublicKey) -> Result<EnrollmentStatus, JoinError> {
     let identity = Identity::node(&options.node);
     stor_pki::enrollment_status(&options.controllers, token, &identity, key, REQUEST_TIMEOUT).await
 }
@@ -226,20 +218,24 @@ impl RepeatFilter {
     }
 }
 
-/// Locks the state directory, after discarding state that is known to be obsolete. Returns `None` if a shutdown
-/// is requested first. Not cancel-safe.
+/// Locks the state directory, checks the releases of its engines, and discards state that is known to be obsolete.
+/// Returns `None` if a shutdown is requested first. Not cancel-safe.
 pub(super) async fn open_state(
     options: &Options,
     shutdown: &mut watch::Receiver<Option<ShutdownMode>>,
 ) -> Result<Option<StateDir>, AgentError> {
     let open = || StateDir::open(&options.state_dir, &options.node);
-    let old = match open() {
-        Ok(state) if options.rejoin && options.discard_state => state,
+    let (old, is_obsolete) = match open() {
         Err(error @ StateDirError::OtherNode { .. }) if options.rejoin => {
-            StateDir::open_existing(&options.state_dir)?.ok_or(error)?
+            (StateDir::open_existing(&options.state_dir)?.ok_or(error)?, true)
         }
-        opened => return Ok(Some(opened?)),
+        opened => (opened?, options.rejoin && options.discard_state),
     };
+    // This precedes every change, so that the satellite of a refused engine finds the node as it left it.
+    engine_release::check(old.paths()).await?;
+    if !is_obsolete {
+        return Ok(Some(old));
+    }
     let is_renamed = old.paths().node() != options.node;
     let removal = async {
         if is_renamed {
@@ -279,7 +275,7 @@ async fn remove_devices_of_other_node(options: &Options, old: &Paths) -> Result<
         let token = CredentialFiles::require_token(options)?;
         let problem = match ask(options, &token, &key).await {
             Err(error) => error.to_string(),
-            Ok(Some(status)) if !status.token_error.is_empty() => {
+            Ok(status) if !status.token_error.is_empty() => {
                 format!("{}; {}", status.token_error, token_remedy(&options.node))
             }
             Ok(_) => match blocking(reset::remove_devices, old, &options.device_dir).await {
@@ -322,11 +318,10 @@ mod tests {
             (KeyState::Replaced, "a", Verdict::Displaced, Verdict::Join),
             (KeyState::Revoked, "a", deleted, deleted),
             (KeyState::Unknown, "b", other, other),
-            // Release 0.1.0 has joined the new cluster and kept the state of the old one.
+            // The node has joined the new cluster and kept the state of the old one.
             (KeyState::Current, "b", other, other),
         ] {
-            let verdicts =
-                |error| [false, true].map(|is_new| verdict(Some(&status(key, error)), cluster, is_new));
+            let verdicts = |error| [false, true].map(|is_new| verdict(&status(key, error), cluster, is_new));
             assert_eq!(
                 verdicts(""),
                 [with_used_token, with_new_token],
@@ -334,6 +329,5 @@ mod tests {
             );
             assert_eq!(verdicts("expired"), [Verdict::TokenRejected; 2]);
         }
-        assert_eq!(verdict(None, "b", false), Verdict::Keep);
     }
 }

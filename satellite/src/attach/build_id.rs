@@ -1,9 +1,8 @@
 //! Build IDs, which distinguish binaries that have the same version number.
 //!
-//! The ID is the GNU build ID in the ELF file, which survives `strip`. It is read from outside the process, because
-//! an engine of release 0.1.0 cannot report it. A binary without one is identified by a hash of its content.
+//! The ID is the GNU build ID in the ELF file, which survives `strip`. It is read from outside the process, so
+//! it is known even for an engine that hangs. A binary without one is identified by a hash of its content.
 
-use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -25,7 +24,7 @@ const MAX_READ_BYTES: usize = 64 << 10;
 /// Returns the ID of a binary.
 pub(super) fn of_file(path: &Path) -> io::Result<String> {
     let file = File::open(path)?;
-    let id = match gnu_build_id(&file) {
+    let mut id = match gnu_build_id(&file) {
         Some(id) => id,
         None => blake3::Hasher::new()
             .update_reader(&file)?
@@ -33,13 +32,8 @@ pub(super) fn of_file(path: &Path) -> io::Result<String> {
             .as_bytes()
             .to_vec(),
     };
-    Ok(id
-        .iter()
-        .take(MAX_LENGTH / 2)
-        .fold(String::new(), |mut text, byte| {
-            _ = write!(text, "{byte:02x}");
-            text
-        }))
+    id.truncate(MAX_LENGTH / 2);
+    Ok(hex::encode(id))
 }
 
 /// Returns the ID of the binary that a process runs, even if the file has been deleted.

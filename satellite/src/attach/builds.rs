@@ -24,6 +24,7 @@ use rustix::fs::{Access, MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use stor_host::atomic_file::sync_directory;
 use stor_host::lock;
+use stor_host::release;
 use stor_replication::ids::VolumeId;
 use stor_satellite_control::engine_control::Features;
 use stor_satellite_control::failpoint;
@@ -46,7 +47,7 @@ pub struct Build {
     pub id: String,
     /// The version number.
     pub version: String,
-    /// What its engines support.
+    /// What its engines support. The previous release reads this.
     pub features: Features,
 }
 
@@ -237,6 +238,13 @@ impl Builds {
 
     /// Returns a build that was kept for the volume. Blocks while a file that is not executable is copied to memory.
     pub(super) fn load(&self, volume: VolumeId, build: &Build) -> io::Result<Arc<Program>> {
+        if !release::is_supported(&build.version) {
+            return Err(io::Error::other(format!(
+                "it is of release {}, and this satellite runs no engine older than {}",
+                build.version,
+                release::PREVIOUS
+            )));
+        }
         let link = self.link(volume, &build.id);
         let has_test_id = build_id::of_file(&link)? != build.id;
         let program = |path, in_memory| Program {
@@ -334,6 +342,23 @@ mod tests {
         assert_eq!(copies(), 1);
         builds.release(one, None);
         assert_eq!(copies(), 0);
+    }
+
+    #[test]
+    fn build_of_an_old_release_is_not_loaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = VolumeId::default();
+        let builds = builds(dir.path(), &[volume]);
+        let of_release = |version: &str| Build {
+            version: version.to_owned(),
+            ..builds.own().build.clone()
+        };
+        builds
+            .keep(volume, &builds.own().build.id, Path::new(BINARY))
+            .unwrap();
+        builds.load(volume, &of_release("0.5.0")).unwrap();
+        let refusal = builds.load(volume, &of_release("0.4.0")).unwrap_err().to_string();
+        assert!(refusal.contains("release 0.4.0"), "{refusal}");
     }
 
     #[test]

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 /// `CGROUP2_SUPER_MAGIC`.
 const CGROUP_V2: u32 = 0x6367_7270;
 
-/// Returns the group if it is in a cgroup v2 file system. Release 0.1.0 started with any path, so another one
-/// only causes a warning.
+/// Returns the group if it is in a cgroup v2 file system. Another path only causes a warning, so that
+/// the same settings work on a host with cgroup v1.
 pub(super) fn usable(group: PathBuf) -> Option<PathBuf> {
     if is_cgroup_v2(&group) {
         return Some(group);

@@ -66,7 +66,7 @@ pub(super) struct Engine {
     /// It has stopped, or was stopped or killed. [`super::next_step`] ensures that it exits.
     pub is_ending: bool,
     pub is_unresponsive: bool,
-    /// It supports an orderly handover.
+    /// It has answered on its control socket, so it can be asked to hand over.
     pub can_hand_over: bool,
     /// Its requests in flight reach the next engine if it is killed.
     pub can_be_killed: bool,

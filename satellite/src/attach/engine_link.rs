@@ -19,6 +19,10 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::task::AbortHandle;
 
+/// How long an adopted engine may take to send its hello. A silent one is assumed to run at the last epoch used on
+/// this node.
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Initial delay between connection attempts. An engine is listening a few milliseconds after it starts.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 

@@ -83,21 +83,9 @@ impl KernelDevices {
         self.device(volume)?.map(|(path, _)| path).ok_or_else(missing)
     }
 
-    /// Returns the volume's current or future mount point. A mount created by an earlier release keeps its
-    /// old path until it is removed. If nothing is mounted at the old path, a loop device on that path
-    /// belongs to another node that uses the same state directory path.
-    fn mount_point(&self, volume: VolumeId) -> Result<PathBuf, DeviceError> {
-        let old = self.paths.legacy_mount_point(volume);
-        Ok(if is_mounted(&old)? {
-            old
-        } else {
-            self.paths.mount_point(volume)
-        })
-    }
-
     /// Returns the path of the volume's file in the FUSE mount.
-    fn file(&self, volume: VolumeId) -> Result<PathBuf, DeviceError> {
-        Ok(self.mount_point(volume)?.join(FILE))
+    fn file(&self, volume: VolumeId) -> PathBuf {
+        self.paths.mount_point(volume).join(FILE)
     }
 
     fn loops(&self, volume: VolumeId) -> Result<Vec<LoopDevice>, DeviceError> {
@@ -109,7 +97,7 @@ impl KernelDevices {
         let find = |file: &Path| {
             loopdev::find(file).map_err(|error| failed("find the loop devices of", file, error))
         };
-        let mut file = self.file(volume)?;
+        let mut file = self.file(volume);
         let mut devices = find(&file)?;
         if devices.is_empty() {
             file = Path::new("/").join(FILE);
@@ -133,7 +121,7 @@ impl KernelDevices {
         sector_size: u32,
         read_only: bool,
     ) -> Result<LoopDevice, DeviceError> {
-        let file = self.file(volume)?;
+        let file = self.file(volume);
         let opened = OpenOptions::new()
             .read(true)
             .write(!read_only)
@@ -283,14 +271,14 @@ impl Devices for KernelDevices {
                     read_only: flag.trim() != "0",
                 })
             }
-            None if is_mounted(&self.mount_point(volume)?)? => Ok(ExistingDevice::Mount),
+            None if is_mounted(&self.paths.mount_point(volume))? => Ok(ExistingDevice::Mount),
             None => Ok(ExistingDevice::Nothing),
         }
     }
 
     fn mount(&self, volume: VolumeId) -> Result<OwnedFd, DeviceError> {
         let at = self.paths.mount_point(volume);
-        for path in [&self.paths.legacy_mount_point(volume), &at] {
+        for path in [&self.paths.mount_parent(volume), &at] {
             match DirBuilder::new().mode(0o700).create(path) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                     return Err(failed("create", path, error));
@@ -350,11 +338,11 @@ impl Devices for KernelDevices {
     fn resize(&self, volume: VolumeId, size: u64, request_timeout: Duration) -> Result<(), DeviceError> {
         self.nbd.resize(volume, size, request_timeout)?;
         self.ublk.resize(volume, size)?;
-        if !is_mounted(&self.mount_point(volume)?)? {
+        if !is_mounted(&self.paths.mount_point(volume))? {
             return Ok(());
         }
         for device in self.loops(volume)? {
-            loopdev::refresh_size(device.number, &self.file(volume)?, size)
+            loopdev::refresh_size(device.number, &self.file(volume), size)
                 .map_err(|error| failed("resize", &device.path, error))?;
         }
         Ok(())
@@ -421,7 +409,7 @@ impl Devices for KernelDevices {
         self.unlink(volume, name)?;
         let detached: Vec<_> = devices.into_iter().map(|device| device.path).collect();
         self.unlink_all(&detached)?;
-        let at = self.mount_point(volume)?;
+        let at = self.paths.mount_point(volume);
         if is_mounted(&at)? {
             let how = if force { Unmount::Abort } else { Unmount::Now };
             match fusemount::unmount(&at, how) {

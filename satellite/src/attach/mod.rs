@@ -16,6 +16,7 @@ pub mod device_use;
 mod drbd_link;
 mod engine_change;
 pub mod engine_link;
+pub mod engine_release;
 mod format;
 pub mod fuse_keeper;
 pub mod idle;

@@ -304,8 +304,7 @@ pub fn secondary_record(paths: &Paths, volume: VolumeId) -> Option<SecondaryReco
     let text = fs::read_to_string(paths.engine(volume).join("attachment")).ok()?;
     let mut numbers = text.split_whitespace().map(str::parse);
     let attachment = numbers.next()?.ok()?;
-    // Records written by older releases have no session number.
-    let session = numbers.next().unwrap_or(Ok(0)).ok()?;
+    let session = numbers.next()?.ok()?;
     Some(SecondaryRecord { attachment, session })
 }
 
@@ -381,10 +380,7 @@ mod tests {
         fs::write(&record, format!("7 {ahead}\n")).unwrap();
         assert_eq!(record_secondary(&paths, volume, 7).unwrap().session, ahead + 1);
         fs::write(&record, "7\n").unwrap();
-        assert_eq!(
-            secondary_record(&paths, volume).map(|record| record.attachment),
-            Some(7)
-        );
+        assert_eq!(secondary_record(&paths, volume), None);
         assert!(record_secondary(&paths, volume, 7).unwrap().session >= first.session);
     }
 }

@@ -513,15 +513,8 @@ mod tests {
             "the mark is not deterministic"
         );
         assert!(!marks.contains(&0));
-        // A device created by an earlier version is found by the mark that version used.
-        let (volume, root) = (volumes[0], one.paths().root());
-        fs::create_dir(one.paths().engine(volume)).unwrap();
-        let earlier = blake3::hash(format!("stor ublk:{volume}:{}", root.display()).as_bytes());
-        let earlier = u64::from_le_bytes(*earlier.as_bytes().first_chunk().unwrap()) | 1;
-        assert_eq!(mark(one.paths(), volume), earlier);
-        marks.push(earlier);
         marks.sort_unstable();
         marks.dedup();
-        assert_eq!(marks.len(), 5);
+        assert_eq!(marks.len(), 4);
     }
 }

@@ -82,18 +82,15 @@ struct Running {
     hello_received: bool,
     configured: Option<engine_control::Config>,
     report: Option<engine_control::Report>,
-    /// The features that the engine announced in its hello.
-    features: engine_control::Features,
-    /// Time of the engine's last report or hello.
-    reported_at: Instant,
+    /// Time of the engine's last report or hello. `None` until its first hello.
+    reported_at: Option<Instant>,
     watcher: AbortHandle,
 }
 
 impl Running {
-    /// When the engine is considered hung if it sends no report. `None` for an engine without heartbeats.
+    /// When the engine is considered hung if it sends no report. `None` until its first hello.
     fn unresponsive_at(&self) -> Option<Instant> {
-        let has_heartbeat = self.features.contains(engine_control::Features::HEARTBEAT);
-        has_heartbeat.then(|| self.reported_at + 3 * engine_control::HEARTBEAT)
+        self.reported_at.map(|at| at + 3 * engine_control::HEARTBEAT)
     }
 }
 
@@ -417,16 +414,7 @@ impl VolumeTask {
             Event::Key(result) => self.on_search_result(result),
             Event::Prepared(prepared) => self.change.prepared = Some(prepared),
             Event::Drbd(event) => self.on_drbd_event(event),
-            Event::ResyncNow => {
-                let feature = engine_control::Features::RESYNC_NOW;
-                if self
-                    .running
-                    .as_ref()
-                    .is_some_and(|engine| engine.features.contains(feature))
-                {
-                    self.send(&engine_control::ToEngine::ResyncNow);
-                }
-            }
+            Event::ResyncNow => self.send(&engine_control::ToEngine::ResyncNow),
             Event::Renew(volume) => self.renew(volume),
             Event::Dial => self.dial(),
         }

@@ -281,6 +281,7 @@ impl Job {
                 status.is_temporary = error.is_temporary;
                 let summary = Summary {
                     found_damage: error.found_damage,
+                    is_remote_full: error.is_remote_full,
                     findings: error.findings.clone(),
                     ..Summary::default()
                 };

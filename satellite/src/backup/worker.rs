@@ -48,6 +48,8 @@ pub(super) struct JobError {
     pub(super) is_local: bool,
     /// The remote is unavailable.
     pub(super) is_temporary: bool,
+    /// The remote has no space left.
+    pub(super) is_remote_full: bool,
     /// An object in the remote is missing or corrupt.
     pub(super) found_damage: bool,
     /// What that damage means for all backups of the volume.
@@ -60,6 +62,7 @@ impl JobError {
             message: message.to_string(),
             is_local: true,
             is_temporary: false,
+            is_remote_full: false,
             found_damage: false,
             findings: Findings::default(),
         }
@@ -76,6 +79,7 @@ impl From<stor_backup::Error> for JobError {
             // A directory may be unmounted on this node only.
             is_local: matches!(error.kind(), ErrorKind::Local | ErrorKind::NoRepository),
             is_temporary: error.kind() == ErrorKind::Unavailable,
+            is_remote_full: error.kind() == ErrorKind::Full,
             found_damage: error.kind() == ErrorKind::Damaged,
             findings: Findings::default(),
         }

@@ -15,6 +15,7 @@ use stor_pki::DataStream;
 use stor_proto::satellite::CheckTarget;
 use stor_replication::ids::{OpId, ReplicaId, View, VolumeId};
 use stor_replication::wire::{Framed, HEADER, Header, Kind, MAX_ECHO, Status, crc32c};
+use stor_satellite_network::channel::ChannelError;
 use stor_satellite_network::peer_tls::Peers;
 
 const CHECK: &str = "data-path";
@@ -243,12 +244,12 @@ fn exchange(peers: &Peers, node: &str, stream: TcpStream, bytes: u32) -> Result<
     let mut stream = peers
         .stream(node, stream)
         .map_err(|error| (Step::Handshake, error))?;
-    echo(&mut stream, bytes, 0).map_err(|error| (Step::Send, error))?;
-    echo(&mut stream, 0, bytes).map_err(|error| (Step::Receive, error))
+    echo(&mut stream, node, bytes, 0).map_err(|error| (Step::Send, error))?;
+    echo(&mut stream, node, 0, bytes).map_err(|error| (Step::Receive, error))
 }
 
-/// Sends `send` bytes and has the replica server respond with `receive` bytes.
-fn echo(stream: &mut DataStream, send: u32, receive: u32) -> io::Result<()> {
+/// Sends `send` bytes and has the replica server of `node` respond with `receive` bytes.
+fn echo(stream: &mut DataStream, node: &str, send: u32, receive: u32) -> io::Result<()> {
     let header = Header {
         kind: Kind::Echo,
         flags: 0,
@@ -265,7 +266,8 @@ fn echo(stream: &mut DataStream, send: u32, receive: u32) -> io::Result<()> {
     stream.flush()?;
     let mut response = [0; HEADER];
     stream.read_exact(&mut response)?;
-    let framed = Framed::try_from(&response).map_err(io::Error::other)?;
+    let framed = Framed::try_from(&response)
+        .map_err(|error| io::Error::other(ChannelError::of_message(error, node)))?;
     if framed.header != header.reply(Status::Ok) {
         return Err(io::Error::other("the response does not match the request"));
     }
@@ -323,11 +325,11 @@ mod tests {
                 .stream("s1", TcpStream::connect(server.address()).unwrap())
                 .unwrap()
         };
-        echo(&mut connect(), 0, MAX_ECHO + 1).unwrap_err();
-        echo(&mut connect(), MAX_ECHO + 1, 0).unwrap_err();
+        echo(&mut connect(), "s1", 0, MAX_ECHO + 1).unwrap_err();
+        echo(&mut connect(), "s1", MAX_ECHO + 1, 0).unwrap_err();
         let mut stream = connect();
         assert_eq!(
-            [(); 3].map(|()| echo(&mut stream, 1, 1).is_ok()),
+            [(); 3].map(|()| echo(&mut stream, "s1", 1, 1).is_ok()),
             [true, true, false]
         );
     }

@@ -37,8 +37,6 @@ pub use store::{Accepted, Store, StoreError};
 pub struct Desired {
     /// The catalogue revision.
     pub revision: u64,
-    /// Whether replicas may write a checksum log.
-    pub allows_checksum_log: bool,
     /// The pools, by name.
     pub pools: BTreeMap<String, PoolSpec>,
     /// The revision of each pool's spec, so that a status report can name the spec that it refers to.
@@ -61,7 +59,7 @@ pub struct Desired {
     pub timeline: String,
     /// The catalogue was restored or has unverified rows, so the node reports the full contents of its pools.
     pub recovering: bool,
-    /// The cluster ID, or empty if the controller sent none.
+    /// The cluster ID, or empty in a state that an old release has saved.
     pub cluster: String,
     /// Data connections may be unencrypted.
     pub plain: bool,
@@ -191,7 +189,6 @@ impl TryFrom<proto::Desired> for Desired {
             recovering: from.keep,
             cluster: from.cluster,
             plain: from.plain_data,
-            allows_checksum_log: from.checksum_log,
             ..Self::default()
         };
         for mut pool in from.pools {

@@ -14,7 +14,7 @@ pub struct DesiredSnapshotReplica {
     pub pool: String,
     /// What the node should do with it.
     pub action: SnapshotAction,
-    /// The snapshot's size in bytes, or zero if the controller sent none.
+    /// The snapshot's size in bytes, or zero in a state that an old release has saved.
     pub size: u64,
     /// The rebuild parameters, for [`SnapshotAction::Rebuild`].
     pub rebuild: Option<RebuildSpec>,

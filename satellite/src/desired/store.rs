@@ -39,7 +39,7 @@ use super::Desired;
 use super::retained;
 use super::stale::merge_older;
 use crate::desired::volume_row::{RowError, volume_id};
-use crate::state_journal::{self, JOURNAL_VERSION, Journal, PLAIN_VERSION};
+use crate::state_journal::{self, JOURNAL_VERSION, Journal};
 
 const MAGIC: &[u8; 8] = b"STORDSRD";
 const HEADER_LEN: usize = 64;
@@ -103,11 +103,16 @@ pub struct Store {
 }
 
 impl Store {
+    /// Returns the state in the file, if it can be read. Unlike [`Store::load`], it never changes the file.
+    pub(crate) fn peek(path: &Path) -> Option<Desired> {
+        decode(&fs::read(path).ok()?).ok().map(|(_, _, desired)| desired)
+    }
+
     /// Loads the file. A corrupt file is renamed and an error is logged. The controllers then resend the
     /// desired state, and nothing is stopped or deleted until they do.
     pub fn load(path: &Path) -> Result<Self, StoreError> {
         let mut store = Self {
-            journal: Journal::new(path, PLAIN_VERSION),
+            journal: Journal::new(path),
             is_current: false,
             highest: 0,
             message: None,
@@ -124,8 +129,7 @@ impl Store {
             }
         };
         match decode(&bytes) {
-            Ok((highest, message, desired, version)) => {
-                store.journal = Journal::new(path, version);
+            Ok((highest, message, desired)) => {
                 store.highest = highest;
                 store.message = Some(message);
                 store.desired = Some(desired);
@@ -249,15 +253,6 @@ impl Store {
         Some(volumes)
     }
 
-    /// Rewrites the file without journal records, which release 0.1.0 cannot read.
-    pub fn compact(&mut self) -> Result<(), StoreError> {
-        let Some(message) = &self.message else {
-            return Ok(());
-        };
-        self.journal
-            .compact(|version| Ok(encode(version, self.highest, &message.to_message())))
-    }
-
     /// Whether the message belongs to a different timeline than the previous one.
     fn is_new_timeline(&self, message: &proto::Desired) -> bool {
         let before = self
@@ -310,8 +305,8 @@ enum Undecodable {
     Corrupt(&'static str),
 }
 
-/// Returns the highest revision, the stored and the effective state, and the format version.
-fn decode(bytes: &[u8]) -> Result<(u64, DesiredState, Desired, u32), Undecodable> {
+/// Returns the highest revision, and the stored and the effective state.
+fn decode(bytes: &[u8]) -> Result<(u64, DesiredState, Desired), Undecodable> {
     use Undecodable::{Corrupt, Newer};
     let (header, rest) = bytes
         .split_at_checked(HEADER_LEN)
@@ -351,7 +346,7 @@ fn decode(bytes: &[u8]) -> Result<(u64, DesiredState, Desired, u32), Undecodable
     }
     let desired = Desired::try_from(retained::merged(&state.to_message()));
     let desired = desired.map_err(|_| Corrupt("the message is invalid"))?;
-    Ok((highest, state, desired, version))
+    Ok((highest, state, desired))
 }
 
 fn quarantine(path: &Path) -> Result<PathBuf, StoreError> {

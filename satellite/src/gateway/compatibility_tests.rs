@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-const RELEASED: [&str; 2] = [
+const RELEASED: [&str; 3] = [
     "../tests/fixtures/0.3.0/state/target.json",
     "../tests/fixtures/0.4.0/state/target.json",
+    "../tests/fixtures/0.5.0/state/target.json",
 ];
 
 #[test]

@@ -10,7 +10,8 @@ use stor_replication::checksum::Verdict;
 use stor_replication::ids::{OpId, View};
 use stor_replication::range::{ByteRange, SECTOR};
 use stor_replication::snapshot_rebuild::Digest;
-use stor_replication::wire::{Features, Framed, HEADER, Header, Kind, Status, crc32c, flags};
+use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c, flags};
+use stor_satellite_network::channel::ChannelError;
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_server::rebuild_source::decode;
 use stor_satellite_storage::pool::checked::Sectors;
@@ -30,10 +31,10 @@ const DAMAGED: &str = "the snapshot replica is damaged";
 #[derive(Debug)]
 pub(super) struct SourceClient {
     stream: DataStream,
+    node: String,
     key: SnapshotReplicaKey,
     next_op: u64,
     size: u64,
-    features: Features,
 }
 
 impl SourceClient {
@@ -51,10 +52,10 @@ impl SourceClient {
         let key = (key.0, key.1, source.replica);
         let mut client = Self {
             stream,
+            node: source.node.clone(),
             key,
             next_op: 1,
             size: 0,
-            features: Features::default(),
         };
         let mut payload = key.1.0.as_bytes().to_vec();
         payload.extend(token);
@@ -76,55 +77,26 @@ impl SourceClient {
         range: ByteRange,
         must_verify: bool,
     ) -> Result<Option<Vec<Digest>>, String> {
-        let is_asked = must_verify && self.features.contains(Features::COPY_INSPECT);
-        let flags = if is_asked { flags::VERIFIED } else { 0 };
+        let flags = if must_verify { flags::VERIFIED } else { 0 };
         Ok(self
             .request(Kind::CopyDigests, flags, range, &[])?
             .map(|(_, payload)| decode(&payload)))
     }
 
     pub(super) fn skip_hole(&mut self, offset: u64) -> Result<u64, String> {
-        if !self.features.contains(Features::COPY_SKIP_HOLE) {
-            return Ok(offset);
-        }
         let response = self.request(Kind::CopySkipHole, 0, ByteRange::new(offset, 0), &[])?;
         Ok(response.ok_or(DAMAGED)?.0.offset)
     }
 
-    /// Reads whole sectors with their verdicts. A satellite of release 0.3.0 or older only rejects damaged ranges, and
-    /// what it returns gets the verdict `assumed`.
-    pub(super) fn inspect(&mut self, range: ByteRange, assumed: Verdict) -> Result<Sectors, String> {
+    /// Reads whole sectors with their verdicts.
+    pub(super) fn inspect(&mut self, range: ByteRange) -> Result<Sectors, String> {
         let count = usize::try_from(range.len / SECTOR).map_err(|error| error.to_string())?;
-        if self.features.contains(Features::COPY_INSPECT) {
-            let (_, mut data) = self.request(Kind::CopyInspect, 0, range, &[])?.ok_or(DAMAGED)?;
-            let codes = data.split_off(data.len().saturating_sub(count));
-            let verdicts: Option<_> = codes.into_iter().map(Verdict::from_byte).collect();
-            return Ok(Sectors {
-                data,
-                verdicts: verdicts.ok_or("the response has an unknown verdict")?,
-            });
-        }
-        let (data, verdict) = match self.request(Kind::CopyRead, 0, range, &[])? {
-            Some((header, data)) if header.flags & flags::VERIFIED != 0 => (data, Verdict::Verified),
-            Some((_, data)) => (data, assumed),
-            None if range.len <= SECTOR => {
-                let (_, data) = self
-                    .request(Kind::CopyRead, flags::DAMAGED, range, &[])?
-                    .ok_or(DAMAGED)?;
-                (data, Verdict::Damaged)
-            }
-            None => {
-                let half = (range.len / 2).next_multiple_of(SECTOR);
-                let mut first = self.inspect(ByteRange::new(range.offset, half), assumed)?;
-                let second = self.inspect(ByteRange::new(range.offset + half, range.len - half), assumed)?;
-                first.data.extend(second.data);
-                first.verdicts.extend(second.verdicts);
-                return Ok(first);
-            }
-        };
+        let (_, mut data) = self.request(Kind::CopyInspect, 0, range, &[])?.ok_or(DAMAGED)?;
+        let codes = data.split_off(data.len().saturating_sub(count));
+        let verdicts: Option<_> = codes.into_iter().map(Verdict::from_byte).collect();
         Ok(Sectors {
             data,
-            verdicts: vec![verdict; count],
+            verdicts: verdicts.ok_or("the response has an unknown verdict")?,
         })
     }
 
@@ -154,7 +126,7 @@ impl SourceClient {
             .exchange(&header, payload)
             .map_err(|error| format!("connection error: {error}"))?;
         let expected = (kind, volume, replica, op, true);
-        let has_data = matches!(kind, Kind::CopyRead | Kind::CopyInspect) && response.status == Status::Ok;
+        let has_data = kind == Kind::CopyInspect && response.status == Status::Ok;
         if (
             response.kind,
             response.volume,
@@ -182,8 +154,8 @@ impl SourceClient {
         self.stream.write_all(&message)?;
         let mut header_bytes = [0; HEADER];
         self.stream.read_exact(&mut header_bytes)?;
-        let framed = Framed::try_from(&header_bytes).map_err(io::Error::other)?;
-        self.features = framed.features;
+        let framed = Framed::try_from(&header_bytes)
+            .map_err(|error| io::Error::other(ChannelError::of_message(error, &self.node)))?;
         let mut body = vec![0; framed.payload as usize];
         self.stream.read_exact(&mut body)?;
         framed.check(&body).map_err(io::Error::other)?;

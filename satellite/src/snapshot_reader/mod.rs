@@ -114,12 +114,6 @@ impl SnapshotReader {
                 spec.as_ref().is_none_or(|spec| !spec.is_copy),
             ));
         }
-        // Data of an old satellite must not overrule the node's own. A rebuild has nothing better.
-        let assumed = if self.own.is_some() {
-            Verdict::Unverified
-        } else {
-            Verdict::Verified
-        };
         for (spec, source) in spec
             .iter()
             .flat_map(|spec| spec.sources.iter().map(move |one| (spec, one)))
@@ -127,10 +121,7 @@ impl SnapshotReader {
             if self.is_covered(&versions) {
                 break;
             }
-            match self
-                .links
-                .ask(spec, source, |client| client.inspect(range, assumed))
-            {
+            match self.links.ask(spec, source, |client| client.inspect(range)) {
                 Ok(sectors) => versions.push((self.judged(range, sectors, &versions), !source.is_copy)),
                 Err(error) => failure = Some(error),
             }

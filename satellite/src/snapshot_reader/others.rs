@@ -24,7 +24,7 @@ pub(crate) struct Others {
 }
 
 impl Others {
-    /// `spec` is `None` if the controller is too old to name any.
+    /// `spec` is `None` while the controller has named none.
     pub(crate) fn new(peers: &Peers, spec: Option<&RebuildSpec>) -> Self {
         Self {
             peers: peers.clone(),

@@ -16,8 +16,8 @@ use stor_replication::ids::VolumeId;
 use super::removal::remove_file;
 use super::{MAX_SOCKET_PATH, StateDirError, create_directory, fallback_socket_directory, runtime, system};
 
-/// Marker file in an engine's directory. If it exists, the labels of the volume's devices include the node
-/// name.
+/// Marker file in an engine's directory. Without it, release 0.5.0 looks for the volume's devices under a
+/// label that lacks the node name.
 const NODE_LABEL_MARKER: &str = "marked";
 
 /// The paths within a state directory. Unlike the lock on the directory, they can be cloned.
@@ -158,11 +158,11 @@ impl Paths {
 
     /// The FUSE mount point of a volume.
     pub fn mount_point(&self, volume: VolumeId) -> PathBuf {
-        self.legacy_mount_point(volume).join(&self.node)
+        self.mount_parent(volume).join(&self.node)
     }
 
-    /// The FUSE mount point that earlier releases used for a volume.
-    pub fn legacy_mount_point(&self, volume: VolumeId) -> PathBuf {
+    /// The directory that contains the FUSE mount point of a volume.
+    pub fn mount_parent(&self, volume: VolumeId) -> PathBuf {
         self.fuse().join(volume.to_string())
     }
 
@@ -173,21 +173,15 @@ impl Paths {
 
     /// The ownership label that a kernel driver stores with a device. It starts with the volume ID.
     pub fn device_label(&self, volume: VolumeId) -> String {
-        let (root, engine) = (self.root.display(), self.engine(volume));
-        if engine.exists() && matches!(engine.join(NODE_LABEL_MARKER).try_exists(), Ok(false)) {
-            // An earlier release created this directory, and its device may still exist. Keep the old label
-            // format until the volume leaves the node.
-            return format!("{volume}:{root}");
-        }
-        format!("{volume}:{}:{root}", self.node)
+        format!("{volume}:{}:{}", self.node, self.root.display())
     }
 
     /// Creates an engine's directories. Must be called before a device is created.
     pub fn create_engine_dirs(&self, volume: VolumeId) -> Result<(), StateDirError> {
         let engine = self.engine(volume);
-        if !engine.exists() {
+        let marker = engine.join(NODE_LABEL_MARKER);
+        if !marker.exists() {
             create_directory(&engine)?;
-            let marker = engine.join(NODE_LABEL_MARKER);
             File::create(&marker).map_err(|source| system("create", &marker, source))?;
         }
         create_directory(&self.engine_sockets(volume))
@@ -209,18 +203,14 @@ impl Paths {
 
     /// Removes the mount point of a volume and the record of its loop device. Fails while a file system is mounted there.
     pub fn remove_mount_point(&self, volume: VolumeId) -> Result<(), StateDirError> {
-        let legacy = self.legacy_mount_point(volume);
-        // Try the legacy mount point first. If it is mounted, looking up the current one inside it would send
-        // a request to the engine.
-        let removed = match fs::remove_dir(&legacy) {
-            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
-                fs::remove_dir(self.mount_point(volume)).and_then(|()| fs::remove_dir(&legacy))
+        for path in [self.mount_point(volume), self.mount_parent(volume)] {
+            match fs::remove_dir(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(system("remove", &path, error));
+                }
+                _ => {}
             }
-            removed => removed,
-        };
-        match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(system("remove", &legacy, error)),
-            _ => remove_file(&self.loop_record(volume)),
         }
+        remove_file(&self.loop_record(volume))
     }
 }

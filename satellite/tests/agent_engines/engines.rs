@@ -109,6 +109,47 @@ async fn restarted_agent_adopts_the_running_engine() {
 }
 
 #[tokio::test]
+async fn engine_of_a_supported_release_passes_the_check_and_keeps_serving() {
+    let mut world = World::serving(TransportKind::Socket).await;
+    let process = world.process();
+    world.volumes = agent_without_volumes(&world);
+    engine_release::check(&world.paths).await.unwrap();
+    world.restart_agent().await;
+    world.serve();
+    world.wait_for_state(EngineState::Serving, 1).await;
+    assert_eq!(world.process(), process);
+}
+
+#[tokio::test]
+async fn engine_of_an_old_release_is_refused_and_left_running() {
+    let mut world = World::new("ancient", TransportKind::Socket);
+    world.serve();
+    world.wait_for_state(EngineState::Serving, 1).await;
+    let (process, heard) = (world.process(), world.engine_log());
+    let expected = format!("the engine of volume {} runs release 0.4.0", world.volume);
+    world.volumes = agent_without_volumes(&world);
+    let refusal = engine_release::check(&world.paths).await.unwrap_err().to_string();
+    assert!(refusal.starts_with(&expected), "{refusal}");
+    // An agent gets this far if the engine was silent during the check.
+    world.restart_agent().await;
+    world.serve();
+    until("the status has the refusal", || {
+        world
+            .status()
+            .filter(|status| status.reason.starts_with(&expected))
+    })
+    .await;
+    assert_eq!((world.process(), world.engine_log()), (process, heard));
+    assert_eq!(world.catalogue.requests(), []);
+}
+
+/// Returns an agent of another state directory. It replaces one that must let go of its engine's control socket.
+fn agent_without_volumes(world: &World) -> Volumes {
+    let state = StateDir::open(&world.paths.root().with_file_name("other"), NODE).unwrap();
+    agent(world.name, state.paths(), &world.catalogue, &world.devices).0
+}
+
+#[tokio::test]
 async fn engine_keeps_running_until_desired_state_is_known() {
     let mut world = World::new("proposer", TransportKind::Socket);
     *world.catalogue.offline.lock().unwrap() = true;

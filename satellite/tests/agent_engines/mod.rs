@@ -30,7 +30,7 @@ use stor_satellite::attach::device::{
     Connected, DeviceError, DeviceSpec, Devices, DrbdLink, ExistingDevice, Teardown,
 };
 use stor_satellite::attach::process::{self, ProcessId};
-use stor_satellite::attach::{Context, Volumes};
+use stor_satellite::attach::{Context, Volumes, engine_release};
 use stor_satellite::catalogue_requests::{self, CatalogueRequest, PendingRequest, Reply};
 use stor_satellite::desired::volume_row::Volume;
 use stor_satellite::desired::{Desired, DesiredEngine};

@@ -113,7 +113,7 @@ fn local_socket_stays_in_a_deep_state_directory() {
 
 /// Nodes that share a kernel may have their state directories at the same path.
 #[test]
-fn device_label_includes_node_name_except_for_legacy_directories() {
+fn device_label_includes_node_name() {
     let directory = TempDir::new().unwrap();
     let root = directory.path().canonicalize().unwrap();
     let volume = volume_id(1);
@@ -128,15 +128,6 @@ fn device_label_includes_node_name_except_for_legacy_directories() {
     assert_ne!(other.mount_point(volume), paths.mount_point(volume));
     paths.create_engine_dirs(volume).unwrap();
     assert_eq!(paths.device_label(volume), label);
-    paths.remove_engine(volume).unwrap();
-
-    // Create the directory as earlier releases did. Their label format stays in use until the volume leaves
-    // the node.
-    fs::create_dir(paths.engine(volume)).unwrap();
-    for _ in 0..2 {
-        assert_eq!(paths.device_label(volume), format!("{volume}:{}", root.display()));
-        paths.create_engine_dirs(volume).unwrap();
-    }
-    paths.remove_engine(volume).unwrap();
-    assert_eq!(paths.device_label(volume), label);
+    // After a downgrade, release 0.5.0 uses this label only if the file exists.
+    assert!(paths.engine(volume).join("marked").exists());
 }

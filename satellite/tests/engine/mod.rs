@@ -230,6 +230,7 @@ impl Engine {
             transport: transport(socket.clone()),
             read_only: false,
             exported: false,
+            writes_through: false,
             limits: Limits::default(),
             timeouts: stor_replication::engine::Timeouts::DEFAULT,
             max_poll: Duration::from_micros(200),

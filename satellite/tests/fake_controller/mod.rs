@@ -12,6 +12,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use stor_pki::{CertificateAuthority, Credentials, Identity, Incoming, Trust};
+use stor_proto::Features;
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
 use stor_proto::satellite::from_satellite::Kind as FromSatellite;
@@ -78,6 +79,7 @@ impl FakeSession {
         self.send(FromController::Welcome(proto::Welcome {
             controllers,
             heartbeat_ms,
+            features: Features::PREVIOUS_RELEASE.bits(),
             ..Default::default()
         }))
         .await;

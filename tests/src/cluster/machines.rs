@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::process::Signal;
+use stor_api::calls;
 use stor_api::objects::{ControllerRole, MemberRole, NodeKind, NodeSpec, NodeState, PoolSpec, PoolState};
 
 use super::{
@@ -53,6 +54,24 @@ pub(super) fn create_disks(dir: &Path, bytes: u64) -> anyhow::Result<()> {
 }
 
 impl Cluster {
+    /// Restarts all storage nodes without what their file systems have not committed.
+    pub fn cut_power_of_disks(&self) -> anyhow::Result<()> {
+        let disks = STORAGE.map(|node| self.disk(node).display().to_string());
+        for disk in &disks {
+            tool("xfs_io", &["-x", "-c", "shutdown", disk])?;
+        }
+        self.kill(&STORAGE)?;
+        for (node, disk) in STORAGE.iter().zip(&disks) {
+            let image = self.root.join(format!("{node}.img")).display().to_string();
+            wait::until(wait::LONG, "the disk is unused", || {
+                Ok(tool("umount", &[disk]).is_ok())
+            })?;
+            tool("mount", &["-o", "loop", &image, disk])?;
+            self.start_without_cache(node, "after-the-cut")?;
+        }
+        Ok(())
+    }
+
     /// Starts a cluster on simulated machines and waits until it is healthy. `prepare` gets its directory, and mounts
     /// the disks of the storage nodes. It has three controllers, whatever the setup says.
     pub fn start_on_machines(
@@ -220,7 +239,7 @@ impl Cluster {
             properties: std::collections::BTreeMap::new(),
             tenant: None,
         };
-        self.run(self.client.create_node(&spec))?;
+        self.run(self.client.send(calls::create_node(&spec)))?;
         self.write_token(MemberRole::Node, name).map(drop)
     }
 
@@ -237,7 +256,7 @@ impl Cluster {
             dir: self.disk(name).display().to_string(),
             ..PoolSpec::default()
         };
-        self.run(self.client.create_pool(&spec))?;
+        self.run(self.client.send(calls::create_pool(&spec)))?;
         wait::that(wait::LONG, &format!("the pool of {name} is ready"), || {
             let pool = self.run(self.client.pool(POOL, name))?;
             Ok(if pool.state == PoolState::Ready {

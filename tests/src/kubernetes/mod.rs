@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use hyper_util::rt::TokioIo;
 use rustix::mount::{UnmountFlags, unmount};
+use stor_api::calls;
 use stor_api::objects::{NodeState, TenantSpec, TokenRole, TokenSpec};
 use stor_proto::csi::controller_client::ControllerClient;
 use stor_proto::csi::group_controller_client::GroupControllerClient;
@@ -93,18 +94,22 @@ impl<'a> Kubernetes<'a> {
         let dir = cluster.dir().join(tenant.get(..8).unwrap_or(&tenant));
         fs::create_dir_all(dir.join("log"))?;
         let client = cluster.client();
-        cluster.run(client.create_tenant(spec))?;
+        cluster.run(client.send(calls::create_tenant(spec)))?;
         let token = TokenSpec {
             name: tenant.clone(),
             role: TokenRole::Tenant,
             days: None,
             tenant: Some(tenant.clone()),
             nonce: None,
+            networks: Vec::new(),
         };
         let token = cluster.run(client.create_token(&token))?;
         let (token_file, join) = (dir.join("token"), dir.join("join"));
         fs::write(&token_file, &token.token)?;
-        fs::write(&join, cluster.run(client.tenant_join_token(&tenant))?.token)?;
+        fs::write(
+            &join,
+            cluster.run(client.send(calls::tenant_join_token(&tenant)))?.token,
+        )?;
         let mut arguments = vec!["controller".to_owned()];
         for name in cluster.controllers() {
             arguments.extend([

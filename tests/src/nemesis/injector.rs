@@ -4,6 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::Client;
 use stor_api::objects::{Attachment, AttachmentState, ControllerRole};
 
@@ -305,7 +306,7 @@ impl<'a> FaultInjector<'a> {
         let to = take_over.to;
         if !take_over.accepted {
             let spec = volume::attachment_spec(to, "socket", true);
-            let call = self.client.attach(self.volume.name, &spec);
+            let call = self.client.send(calls::attach(self.volume.name, &spec));
             // The call fails while the cluster has no leader.
             take_over.accepted = self.cluster.run(call).is_ok();
             return Ok(());

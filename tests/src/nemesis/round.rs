@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 
+use stor_api::calls;
+
 use super::injector::FaultInjector;
 use super::schedule::{Fault, schedule};
 use crate::cluster::{Cluster, STORAGE};
@@ -107,7 +109,7 @@ impl Round {
             .finish(injector.node())
             .with_context(|| format!("seed {}", self.seed))?;
         let removals = removals(cluster, &scenario.name)?;
-        cluster.run(cluster.client().delete_volume(&scenario.name, false))?;
+        cluster.run(cluster.client().send(calls::delete_volume(&scenario.name, false)))?;
         Ok(Report {
             faults: injector.faults,
             taken_over: injector.taken_over,

@@ -28,6 +28,7 @@ fn recover(target: &Target) -> anyhow::Result<()> {
         volume.detach(CLIENT)?;
         // The second backup must not depend on the first.
         cluster.storctl_line("backup delete db1@first --remote r --yes")?;
+        cluster.storctl_line("backup purge db1@first --remote r --yes")?;
         let id = cluster.run(cluster.client().snapshot("db1", "second"))?.id;
         let file = snapshot_files(cluster)?
             .into_iter()

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::BackupRef;
 use stor_api::objects::{BackupJob, BackupSpec, RestoreSpec, VolumeState};
 use stor_tests::cluster::{self, CLIENT, Cluster};
@@ -39,7 +40,7 @@ fn start_restore(cluster: &Cluster, name: &str) -> anyhow::Result<BackupJob> {
     let job = cluster.run(
         cluster
             .client()
-            .restore_backup(BackupRef::new("r", "db1", "b"), &spec),
+            .send(calls::restore_backup(BackupRef::new("r", "db1", "b"), &spec)),
     )?;
     wait_for_job(cluster, &job.id, |job| job.done_bytes > 0)
 }
@@ -50,7 +51,11 @@ fn survive_kills(target: &Target) -> anyhow::Result<()> {
     cluster::with_three_controllers(|cluster| {
         let expected = prepare(cluster, target, 160)?;
         set_limit(cluster, "2MiB")?;
-        let job = cluster.run(cluster.client().create_backup("r", &BackupSpec::new("db1", "b")))?;
+        let job = cluster.run(
+            cluster
+                .client()
+                .send(calls::create_backup("r", &BackupSpec::new("db1", "b"))),
+        )?;
         let job = wait_for_job(cluster, &job.id, |job| {
             job.done_bytes > 0 && job.read_bytes > 0 && job.uploaded_bytes > 0
         })?;
@@ -71,7 +76,9 @@ fn survive_kills(target: &Target) -> anyhow::Result<()> {
         let job = start_restore(cluster, "db2")?;
         let attach = volume::attachment_spec(CLIENT, "socket", true);
         ensure!(
-            cluster.run(cluster.client().attach("db2", &attach)).is_err(),
+            cluster
+                .run(cluster.client().send(calls::attach("db2", &attach)))
+                .is_err(),
             "a partial volume was attached"
         );
         let (node, leader) = (&job.nodes[0], cluster.leader()?);
@@ -119,7 +126,7 @@ fn cancelled_restore_leaves_no_volume() -> anyhow::Result<()> {
         prepare(cluster, &target, 64)?;
         back_up(cluster, "db1@b")?;
         let job = start_restore(cluster, "db2")?;
-        cluster.run(cluster.client().cancel_backup_job(&job.id))?;
+        cluster.run(cluster.client().send(calls::cancel_backup_job(&job.id)))?;
         wait_until_gone(cluster, "db2")?;
         cluster.check_no_orphans()
     })
@@ -131,7 +138,11 @@ fn cancelled_backup_leaves_nothing_in_the_remote() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         prepare(cluster, &target, 64)?;
         set_limit(cluster, "4MiB")?;
-        let job = cluster.run(cluster.client().create_backup("r", &BackupSpec::new("db1", "b")))?;
+        let job = cluster.run(
+            cluster
+                .client()
+                .send(calls::create_backup("r", &BackupSpec::new("db1", "b"))),
+        )?;
         let has_packs = || {
             files_below(&target.path()).is_ok_and(|files| {
                 files
@@ -140,7 +151,7 @@ fn cancelled_backup_leaves_nothing_in_the_remote() -> anyhow::Result<()> {
             })
         };
         wait::until(wait::LONG, "the upload of a pack", || Ok(has_packs()))?;
-        cluster.run(cluster.client().cancel_backup_job(&job.id))?;
+        cluster.run(cluster.client().send(calls::cancel_backup_job(&job.id)))?;
         wait::until(wait::LONG, "only the repository file remains", || {
             Ok(files_below(&target.path()).is_ok_and(|files| files.len() == 1))
         })

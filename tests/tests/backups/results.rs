@@ -28,7 +28,7 @@ fn repeated_commands_say_that_nothing_was_copied() -> anyhow::Result<()> {
             &format!("remote create again {}", target.arguments()),
         ] {
             ensure!(cluster.storctl_line(line)?.contains(" created"), "{line}");
-            let again = cluster.storctl_line(line)?;
+            let again = cluster.storctl_line(&format!("{line} --if-exists keep"))?;
             ensure!(
                 again.contains("exists (since 2") && again.contains("nothing was copied"),
                 "{again}"
@@ -87,6 +87,7 @@ fn damage_is_shown_until_the_backup_is_repaired_or_deleted() -> anyhow::Result<(
         cluster.storctl_line("backup verify db@a")?;
         expect_shown(false)?;
         cluster.storctl_line("backup delete db@a --yes")?;
+        cluster.storctl_line("backup purge db@a --yes")?;
         damage()?;
         refused(cluster, "backup restore db@b --as copy", "under a new name")?;
         expect_shown(true)?;

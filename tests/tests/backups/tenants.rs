@@ -1,5 +1,7 @@
 //! What tenants may do with remotes and backups.
 
+use std::fs;
+
 use anyhow::ensure;
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::wait;
@@ -67,8 +69,35 @@ fn tenants_see_only_their_own_backups() -> anyhow::Result<()> {
         ensure!(cluster.storctl(&schedule)?.0 == 0);
         cluster.storctl_line("remote revoke r a")?;
         run(&b, "volume set b-db --property stor/schedule=n")?;
-        refused(&a, "volume set a-db --property stor/schedule=n", "not granted")?;
-        refused(&a, "backup list --remote r", "remote r not found")
+        refused(
+            &a,
+            "volume set a-db --property stor/schedule=n",
+            "schedule n not found",
+        )?;
+        refused(&a, "backup list --remote r", "remote r not found")?;
+
+        // Another team gets the name, and later a third.
+        let replace = || {
+            cluster.storctl_line("volume delete a-db again --snapshots --yes")?;
+            cluster.storctl_line("tenant delete a --yes")?;
+            fs::remove_file(&a)?;
+            tenant(cluster, "a")?;
+            cluster.storctl_line("remote grant r a")
+        };
+        replace()?;
+        ensure!(run(&a, "backup list -o name")?.is_empty() && run(&a, "backup jobs -o name")?.is_empty());
+        for command in ["describe", "verify", "delete --yes", "restore --as stolen"] {
+            refused(&a, &format!("backup {command} a-db@x"), "not found")?;
+        }
+        cluster.storctl_line("backup restore a-db@x --as again")?;
+        ensure!(run(&a, "volume list -o name")? == "a-db\n");
+        run(&a, "backup create a-db@y")?;
+        replace()?;
+        super::refused(cluster, "remote hand-over r a", "Several tenants had that name")?;
+        refused(&a, "remote hand-over r a --like a-db@x", "permission denied")?;
+        cluster.storctl_line("remote hand-over r a --like a-db@x")?;
+        ensure!(run(&a, "backup list -o name")? == "a-db@x\n");
+        run(&a, "backup restore a-db@x --as again").map(drop)
     })
 }
 

@@ -15,3 +15,4 @@ pub(crate) mod disks_only;
 mod linear;
 mod register;
 pub(crate) mod restored;
+mod revoked;

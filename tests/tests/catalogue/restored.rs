@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::{
     MemberRole, NodeState, SnapshotCopyState, SnapshotState, VolumeAdoption, VolumeState,
@@ -120,9 +121,9 @@ fn check_locked(cluster: &Cluster, volume: &Volume<'_>) -> anyhow::Result<()> {
     ensure!(info.state == VolumeState::CatalogueBehind, "{info:?}");
     let client = cluster.client();
     let attach = cluster
-        .run(client.attach(volume.name, &attachment_spec("s3", "socket", true)))
+        .run(client.send(calls::attach(volume.name, &attachment_spec("s3", "socket", true))))
         .map(drop);
-    let delete = cluster.run(client.delete_volume(volume.name, true));
+    let delete = cluster.run(client.send(calls::delete_volume(volume.name, true)));
     for result in [attach, delete] {
         match result {
             Err(Error::Conflict(problem)) if problem.code() == "catalogue-behind" => {}
@@ -173,7 +174,8 @@ fn restore_of_old_backup_causes_no_data_loss_or_stale_reads() -> anyhow::Result<
         // Changes after the backup: a replica is ejected and misses writes, a volume is attached on another
         // node, a running engine loses a replica and continues, one volume is deleted, and another is
         // created.
-        cluster.storctl_ok(&["volume", "delete", "deleted", "--yes"])?;
+        cluster.storctl_line("volume delete deleted --yes")?;
+        cluster.storctl_line("volume purge deleted --yes")?;
         let medium = moved.medium(&moved.attach("s1", "socket", false)?)?;
         write_again(&medium, &mut moved_history)?;
         moved.detach("s1")?;
@@ -206,7 +208,7 @@ fn restore_of_old_backup_causes_no_data_loss_or_stale_reads() -> anyhow::Result<
         let rejection = cluster.run(
             cluster
                 .client()
-                .adopt_volume("went-on", &VolumeAdoption::default()),
+                .send(calls::adopt_volume("went-on", &VolumeAdoption::default())),
         );
         ensure!(
             matches!(rejection, Err(Error::Conflict(_))),

@@ -17,7 +17,7 @@ fn nodes(cluster: &Cluster, volume: &str) -> anyhow::Result<Vec<String>> {
 }
 
 fn damaged_replicas(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
-    let volume = cluster.run(cluster.client().volume_details("db1"))?;
+    let volume = cluster.run(cluster.client().volume("db1"))?;
     Ok(volume.checksums.damaged_replicas)
 }
 

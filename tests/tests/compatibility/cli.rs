@@ -8,18 +8,12 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use stor_tests::cluster::built;
 
-use super::fixture::{self, Names, Release};
+use super::fixture::{self, Names};
 use super::rest::add_schema;
 
 const DAEMONS: [&str; 3] = ["stor-controller", "stor-satellite", "stor-csi"];
 /// clap indents a flag by at most this much, and its description by more.
 const FLAG_INDENT: usize = 6;
-/// Lines in the list of release 0.2.0 that come from wrapped examples. Only subcommands have these flags.
-const NEVER_FLAGS: [&str; 3] = [
-    "storctl backup --passphrase-file",
-    "storctl remote --credentials-file",
-    "storctl remote --passphrase-file",
-];
 
 fn help(program: &str, args: &[&str]) -> anyhow::Result<Output> {
     let mut command = Command::new(built(program)?);
@@ -33,9 +27,7 @@ fn no_command_flag_or_variable_is_removed() -> anyhow::Result<()> {
     for program in DAEMONS.into_iter().chain(["storctl"]) {
         add_command(&mut names, program, &[])?;
     }
-    fixture::record("cli.txt", &names)?;
-    names.extend(NEVER_FLAGS.map(str::to_owned));
-    fixture::require_lines("interfaces/cli.txt", &names)
+    fixture::check_names("cli.txt", &names)
 }
 
 /// Adds what `--help` shows of a command and, recursively, of its subcommands.
@@ -150,10 +142,7 @@ fn no_field_of_the_files_for_apply_is_removed() -> anyhow::Result<()> {
     let text = fs::read_to_string(fixture::repository("docs/reference/cluster.schema.json"))?;
     let mut names = Names::new();
     add_schema(&mut names, "", &serde_json::from_str(&text)?);
-    fixture::record("apply.txt", &names)?;
-    fixture::for_releases_since(Release::V0_3, |release| {
-        release.require_lines("interfaces/apply.txt", &names)
-    })
+    fixture::check_names("apply.txt", &names)
 }
 
 #[test]

@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use stor_tests::wait;
 
-/// Names a directory into which [`record`] writes the current lists, for a new release.
+/// Names a directory into which [`check_names`] writes the current lists, for a new release.
 const RECORD_DIR: &str = "STOR_TESTS_RECORD_INTERFACES";
 
 /// The names that an interface offers, one line of a list each.
@@ -26,10 +26,14 @@ pub(crate) enum Release {
     V0_2,
     V0_3,
     V0_4,
+    V0_5,
 }
 
 impl Release {
-    const ALL: [Self; 4] = [Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4];
+    const ALL: [Self; 5] = [Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4, Self::V0_5];
+    /// The release that may run beside this build. Only it has interface lists, and samples of the messages
+    /// that are never stored.
+    pub(crate) const PREVIOUS: Self = Self::V0_5;
 
     fn version(self) -> &'static str {
         match self {
@@ -37,6 +41,7 @@ impl Release {
             Self::V0_2 => "0.2.0",
             Self::V0_3 => "0.3.0",
             Self::V0_4 => "0.4.0",
+            Self::V0_5 => "0.5.0",
         }
     }
 
@@ -80,24 +85,18 @@ pub(crate) fn for_releases_since(
     Ok(())
 }
 
-/// Writes a list into the directory that [`RECORD_DIR`] names, if that variable is set.
-pub(crate) fn record(list: &str, current: &Names) -> anyhow::Result<()> {
+/// Like [`require_names`], for a list that the tests generate. If [`RECORD_DIR`] is set, writes `current` there.
+pub(crate) fn check_names(list: &str, current: &Names) -> anyhow::Result<()> {
     if let Some(dir) = env::var_os(RECORD_DIR) {
         let lines: Vec<&str> = current.iter().map(String::as_str).collect();
         fs::write(Path::new(&dir).join(list), lines.join("\n") + "\n")?;
     }
-    Ok(())
+    require_names(list, current)
 }
 
-/// Fails if a line of any release's `interfaces/{list}` is not in `current`. Additional names are allowed.
-pub(crate) fn check_names(list: &str, current: &Names) -> anyhow::Result<()> {
-    record(list, current)?;
-    require_lines(&format!("interfaces/{list}"), current)
-}
-
-/// Fails if a line of any release's fixture `name` is not in `current`.
-pub(crate) fn require_lines(name: &str, current: &Names) -> anyhow::Result<()> {
-    for_each_release(|release| release.require_lines(name, current))
+/// Fails if a line of `interfaces/{list}` is not in `current`. Additional names are allowed.
+pub(crate) fn require_names(list: &str, current: &Names) -> anyhow::Result<()> {
+    Release::PREVIOUS.require_lines(&format!("interfaces/{list}"), current)
 }
 
 /// Waits until `current` returns each value of the JSON object in `fixture`, given its key.

@@ -22,7 +22,11 @@ fn no_event_kind_is_removed() -> anyhow::Result<()> {
 fn no_problem_type_is_removed() -> anyhow::Result<()> {
     check(
         "problem-types.txt",
-        &["controller/rest", "libs/api/src/transfer.rs"],
+        &[
+            "controller/rest",
+            "libs/api/src/transfer.rs",
+            "libs/api/src/objects/plan.rs",
+        ],
     )?;
     check("problem-types-storctl.txt", &["cli"])
 }
@@ -53,7 +57,7 @@ fn check(list: &str, directories: &[&str]) -> anyhow::Result<()> {
     for directory in directories {
         add_literals(&mut literals, &fixture::repository(directory))?;
     }
-    fixture::require_lines(&format!("interfaces/{list}"), &literals)
+    fixture::require_names(list, &literals)
 }
 
 /// Adds the text between each two quotes on a line of Rust code. Skips tests and comments.

@@ -48,17 +48,19 @@ fn catalogue_rows_are_unchanged() -> anyhow::Result<()> {
     round_trip_since::<stor_catalogue::volume::RestoreState>(Release::V0_3, "row-restore")?;
     round_trip_since::<stor_catalogue::target::Target>(Release::V0_3, "row-target")?;
     round_trip_since::<stor_catalogue::mirror::MirrorGroup>(Release::V0_4, "row-mirror-group")?;
-    round_trip_since::<stor_catalogue::volume::Trash>(Release::V0_4, "row-trash")
+    round_trip_since::<stor_catalogue::volume::Trash>(Release::V0_4, "row-trash")?;
+    round_trip_since::<stor_catalogue::pool::PoolIdentity>(Release::V0_5, "row-pool-identity")?;
+    round_trip_since::<stor_catalogue::pool::Extension>(Release::V0_5, "row-pool-extension")
 }
 
 #[test]
 fn messages_to_an_engine_are_unchanged() -> anyhow::Result<()> {
-    round_trip::<ToEngine>("to-engine")
+    round_trip_since::<ToEngine>(Release::PREVIOUS, "to-engine")
 }
 
 #[test]
 fn messages_from_an_engine_are_unchanged() -> anyhow::Result<()> {
-    round_trip::<FromEngine>("from-engine")
+    round_trip_since::<FromEngine>(Release::PREVIOUS, "from-engine")
 }
 
 /// Each line of `variants.txt` names a file, a JSON pointer, and a variant that must occur there.

@@ -1,4 +1,5 @@
-//! Compatibility with past releases: their stored data stays readable, and their interfaces stay available.
+//! Compatibility with past releases: the stored data of all of them stays readable, and the interfaces of the
+//! previous one stay available.
 //!
 //! The fixtures in `tests/fixtures/` were written by those releases. A failure here means that the code
 //! has to change, not the fixture. See `docs/dev/compatibility.md`.

@@ -9,7 +9,7 @@ use super::old_cluster;
 
 #[test]
 fn nothing_is_removed_from_the_rest_api() -> anyhow::Result<()> {
-    old_cluster::with(Release::V0_2, |cluster| {
+    old_cluster::with(Release::PREVIOUS, |cluster| {
         cluster.start_controller()?;
         let document: Value = serde_json::from_str(&cluster.get("/api/v1/openapi.json")?)?;
         let mut names = Names::new();
@@ -93,20 +93,16 @@ fn string<'a>(object: &'a Value, key: &str) -> &'a str {
 
 #[test]
 fn no_metric_or_label_is_removed() -> anyhow::Result<()> {
-    fixture::for_each_release(|release| {
-        old_cluster::with(release, |cluster| {
-            cluster.start_controller()?;
-            cluster.start_nodes()?;
-            // The metrics of a pool or an engine appear when its node has reported it.
-            wait::that(wait::LONG, "every released metric is served", || {
-                let mut names = Names::new();
-                for path in ["/metrics", "/api/v1/metrics"] {
-                    add_metrics(&mut names, path, &cluster.get(path)?)?;
-                }
-                fixture::record("metrics.txt", &names)?;
-                let result = release.require_lines("interfaces/metrics.txt", &names);
-                Ok(result.map_err(|error| error.to_string()))
-            })
+    old_cluster::with(Release::PREVIOUS, |cluster| {
+        cluster.start_controller()?;
+        cluster.start_nodes()?;
+        // The metrics of a pool or an engine appear when its node has reported it.
+        wait::that(wait::LONG, "every released metric is served", || {
+            let mut names = Names::new();
+            for path in ["/metrics", "/api/v1/metrics"] {
+                add_metrics(&mut names, path, &cluster.get(path)?)?;
+            }
+            Ok(fixture::check_names("metrics.txt", &names).map_err(|error| error.to_string()))
         })
     })
 }

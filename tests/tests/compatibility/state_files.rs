@@ -222,5 +222,5 @@ fn migrations() -> anyhow::Result<()> {
             migration.version, migration.description
         ));
     }
-    fixture::require_lines("migrations.txt", &current)
+    fixture::for_each_release(|release| release.require_lines("migrations.txt", &current))
 }

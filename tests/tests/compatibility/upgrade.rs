@@ -3,13 +3,13 @@
 use std::fs;
 use std::iter;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
 use stor_tests::nbd::{Failure, Nbd};
-use stor_tests::wait;
+use stor_tests::{maps, wait};
 
 use super::fixture::{self, Release, includes};
 use super::old_cluster::{self, DISKLESS_NODE, OldCluster};
@@ -20,6 +20,8 @@ const CREATE_VOLUME: [&str; 5] = ["volume", "create", "extra", "1Mi", "--dry-run
 const BLOCK_SIZE: usize = 64 << 10;
 const SECTOR_SIZE: u64 = 4096;
 const STANDBYS: [&str; 2] = ["shop-data", "shop-log"];
+/// The replicas of every volume, as node and file name without its extension.
+const REPLICAS: [(&str, &str); 2] = [("s1", "r0"), ("s2", "r1")];
 
 #[test]
 fn an_old_cluster_keeps_its_objects_tokens_and_data() -> anyhow::Result<()> {
@@ -78,6 +80,106 @@ fn old_standbys_follow_their_primary_and_are_promoted() -> anyhow::Result<()> {
             Ok(())
         })
     })
+}
+
+/// The tables have the checksums of earlier data, so the volume is only readable if the logs are replayed.
+#[test]
+fn a_pending_checksum_log_is_replayed() -> anyhow::Result<()> {
+    fixture::for_releases_since(Release::V0_5, |release| {
+        old_cluster::with(release, |cluster| {
+            cluster.start_controller()?;
+            for file in replica_files(cluster, "logged", "meta")? {
+                let versions = maps::superblocks(&file)?.map(|page| page[maps::VERSION_OFFSET]);
+                ensure!(versions == [3, 3], "{} has {versions:?}", file.display());
+                let records = maps::log_records(&file)?;
+                ensure!(
+                    records.iter().any(|(_, entry)| entry.is_some()),
+                    "the log in {} has no entry: {records:?}",
+                    file.display()
+                );
+            }
+            cluster.start_nodes()?;
+            check_volume(cluster, "logged", "logged")?;
+            let scrub = ["volume", "scrub", "logged", "--check", "--wait"];
+            check_status(cluster, "admin", &scrub, 0)
+        })
+    })
+}
+
+/// No node runs, so the identities come from the catalogue.
+#[test]
+fn the_cluster_keeps_its_name_and_the_pools_their_identities() -> anyhow::Result<()> {
+    fixture::for_releases_since(Release::V0_5, |release| {
+        old_cluster::with(release, |cluster| {
+            cluster.start_controller()?;
+            let status: Value = serde_json::from_str(&cluster.get("/api/v1/status")?)?;
+            ensure!(
+                includes(&status, &json!({ "cluster_name": "vienna" })),
+                "{status}"
+            );
+            for (node, _) in REPLICAS {
+                let marker = fs::read(cluster.path(&format!("{node}/pool/stor-pool.json")))?;
+                let marker: Value = serde_json::from_slice(&marker)?;
+                let id = marker.get("id").context("the marker has no ID")?;
+                let pool = cluster.retry(&["pool", "describe", "sp01", "--node", node])?;
+                ensure!(pool.get("id") == Some(id), "{marker} does not identify {pool}");
+            }
+            Ok(())
+        })
+    })
+}
+
+/// Each remote is created again, because the catalogue has its passphrase as the release decoded it.
+#[test]
+fn a_binary_passphrase_file_still_opens_its_backups() -> anyhow::Result<()> {
+    fixture::for_releases_since(Release::V0_5, |release| {
+        old_cluster::with(release, |cluster| {
+            cluster.start_controller()?;
+            cluster.start_nodes()?;
+            for (remote, other) in [("latin1", "utf16"), ("utf16", "latin1")] {
+                check_passphrase_file(cluster, remote, other)?;
+            }
+            Ok(())
+        })
+    })
+}
+
+/// The file of `remote` opens it through `remote create` and through `apply`, and that of `other` does not.
+fn check_passphrase_file(cluster: &OldCluster, remote: &str, other: &str) -> anyhow::Result<()> {
+    let path = |name: &str| cluster.path(name).to_string_lossy().into_owned();
+    let [file, wrong] = [remote, other].map(|name| path(&format!("passphrases/{name}")));
+    ensure!(String::from_utf8(fs::read(&file)?).is_err(), "{file} is UTF-8");
+    let url = format!("file:///proc/self/cwd/binary/{remote}");
+    let create = |file| ["remote", "create", remote, &url, "--passphrase-file", file];
+    let declaration = path("remote.json");
+    let declared = json!({ "name": remote, "url": url, "encrypted": true, "passphrase_file": file });
+    fs::write(&declaration, json!({ "remotes": [declared] }).to_string())?;
+
+    for (way, args) in [
+        ("create", &create(&file)[..]),
+        ("apply", &["apply", "-f", &declaration]),
+    ] {
+        cluster.retry(&["remote", "delete", remote, "--yes"])?;
+        let refused = cluster.storctl("admin", &create(&wrong))?;
+        ensure!(
+            String::from_utf8_lossy(&refused.stderr).contains("the passphrase is wrong"),
+            "{refused:?}"
+        );
+        check_status(cluster, "admin", args, 0)?;
+        let volume = format!("{remote}-{way}");
+        cluster.retry(&[
+            "backup", "restore", "db@first", "--remote", remote, "--as", &volume,
+        ])?;
+        check_volume(cluster, &volume, "db@first")?;
+    }
+    Ok(())
+}
+
+/// The file with this extension of each replica of a volume.
+fn replica_files(cluster: &OldCluster, volume: &str, extension: &str) -> anyhow::Result<[PathBuf; 2]> {
+    let volume = cluster.retry(&["volume", "describe", volume])?;
+    let id = volume.get("id").and_then(Value::as_str).context("no ID")?;
+    Ok(REPLICAS.map(|(node, name)| cluster.path(&format!("{node}/pool/{id}/{name}.{extension}"))))
 }
 
 /// One field of each item in a list.
@@ -172,10 +274,8 @@ fn check_damage(cluster: &OldCluster) -> anyhow::Result<()> {
     ensure!(errors.iter().all(|count| count.as_u64() >= Some(2)), "{errors:?}");
 
     let (intact, lost, new) = (16 * SECTOR_SIZE, 17 * SECTOR_SIZE, 19 * SECTOR_SIZE);
-    let volume = cluster.retry(&["volume", "describe", "damaged"])?;
-    let id = volume.get("id").and_then(Value::as_str).context("no ID")?;
-    for file in [format!("s1/pool/{id}/r0.data"), format!("s2/pool/{id}/r1.data")] {
-        let file = fs::File::options().write(true).open(cluster.path(&file))?;
+    for file in replica_files(cluster, "damaged", "data")? {
+        let file = fs::File::options().write(true).open(file)?;
         file.write_all_at(b"damage", new)?;
     }
     let mut device = attach(cluster, "damaged")?;

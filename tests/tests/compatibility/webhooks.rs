@@ -15,37 +15,32 @@ const ENUMERATED: [&str; 4] = ["type", "health", "state", "severity"];
 
 #[test]
 fn nothing_is_removed_from_the_messages() -> anyhow::Result<()> {
-    fixture::for_releases_since(Release::V0_3, |release| {
-        old_cluster::with(release, |cluster| {
-            let listener = TcpListener::bind("127.0.0.1:0")?;
-            listener.set_nonblocking(true)?;
-            let url = format!("http://{}", listener.local_addr()?);
-            let mut names = Names::new();
-            let mut receive_until = |is_complete: &dyn Fn(&Names) -> anyhow::Result<()>| {
-                wait::that(wait::LONG, "the messages have arrived", || {
-                    if let Ok((stream, _)) = listener.accept() {
-                        add_request(&mut names, &stream)?;
-                    }
-                    Ok(is_complete(&names).map_err(|error| error.to_string()))
-                })
-            };
-            cluster.start_controller()?;
-            cluster.retry(&["webhook", "create", "probe", &url])?;
-            thread::scope(|scope| {
-                scope.spawn(|| cluster.storctl("admin", &["webhook", "test", "probe"]));
-                receive_until(&|names| {
-                    anyhow::ensure!(names.contains("body.type = \"test\""), "{names:?}");
-                    anyhow::ensure!(names.contains("body.type = \"health.changed\""), "{names:?}");
-                    Ok(())
-                })
-            })?;
-            // Some checks about the offline nodes clear, and others change.
-            cluster.start_nodes()?;
-            receive_until(&|names| {
-                fixture::record("webhook.txt", names)?;
-                release.require_lines("interfaces/webhook.txt", names)
+    old_cluster::with(Release::PREVIOUS, |cluster| {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        listener.set_nonblocking(true)?;
+        let url = format!("http://{}", listener.local_addr()?);
+        let mut names = Names::new();
+        let mut receive_until = |is_complete: &dyn Fn(&Names) -> anyhow::Result<()>| {
+            wait::that(wait::LONG, "the messages have arrived", || {
+                if let Ok((stream, _)) = listener.accept() {
+                    add_request(&mut names, &stream)?;
+                }
+                Ok(is_complete(&names).map_err(|error| error.to_string()))
             })
-        })
+        };
+        cluster.start_controller()?;
+        cluster.retry(&["webhook", "create", "probe", &url])?;
+        thread::scope(|scope| {
+            scope.spawn(|| cluster.storctl("admin", &["webhook", "test", "probe"]));
+            receive_until(&|names| {
+                anyhow::ensure!(names.contains("body.type = \"test\""), "{names:?}");
+                anyhow::ensure!(names.contains("body.type = \"health.changed\""), "{names:?}");
+                Ok(())
+            })
+        })?;
+        // Some checks about the offline nodes clear, and others change.
+        cluster.start_nodes()?;
+        receive_until(&|names| fixture::check_names("webhook.txt", names))
     })
 }
 

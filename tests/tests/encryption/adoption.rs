@@ -23,10 +23,7 @@ fn rekey(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
         key_file(cluster, "new", NEW_PASSPHRASE)?,
     );
     cluster.storctl_line(&format!("volume rekey db1 --key-file {old} --new-key-file {new}"))?;
-    let key = cluster
-        .run(cluster.client().volume_details("db1"))?
-        .wrapped_key
-        .unwrap();
+    let key = cluster.run(cluster.client().volume("db1"))?.wrapped_key.unwrap();
     for replica in volume.get()?.replicas {
         let meta = fs::File::open(volume.files(&replica.node)?.1)?;
         wait::until(wait::LONG, "both superblocks have the new key", || {
@@ -95,7 +92,7 @@ fn adopted_volume_keeps_its_format_and_its_key() -> anyhow::Result<()> {
         install_key(cluster, CLIENT, PASSPHRASE)?;
         let medium = volume.attach_socket()?;
         image.write(&medium, 512, 4096)?;
-        let before = cluster.run(cluster.client().volume_details("db1"))?;
+        let before = cluster.run(cluster.client().volume("db1"))?;
         // As under Kubernetes, the node has no key file.
         fs::remove_dir_all(cluster.dir().join(CLIENT).join("keys"))?;
 
@@ -104,7 +101,7 @@ fn adopted_volume_keeps_its_format_and_its_key() -> anyhow::Result<()> {
         wait_check(cluster, "REPLICA_UNKNOWN", &format!("volume/{}", before.id))?;
         cluster.wait_node(CLIENT, NodeState::Online)?;
         cluster.storctl_line(&format!("volume adopt db1 --id {}", before.id))?;
-        let after = cluster.run(cluster.client().volume_details("db1"))?;
+        let after = cluster.run(cluster.client().volume("db1"))?;
         ensure!(
             (after.sector_size, &after.wrapped_key) == (512, &before.wrapped_key),
             "{after:?}"

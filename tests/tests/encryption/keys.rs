@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::ensure;
+use stor_api::calls;
 use stor_api::objects::AttachmentState;
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::volume::{Volume, attachment_spec};
@@ -44,7 +45,7 @@ fn each_attachment_needs_the_current_key_once() -> anyhow::Result<()> {
             key_file(cluster, "new", "a new passphrase")?,
             key_file(cluster, "empty", "\n")?,
         );
-        let again = format!("volume create db1 {SIZE} --encrypt --key-file");
+        let again = format!("volume create db1 {SIZE} --replicas 2 --encrypt --key-file");
         expect(cluster, &format!("{again} {old}"), 0, "already exists")?;
         expect(cluster, &format!("{again} {new}"), 4, "is not the key of")?;
         expect(cluster, &format!("{again} {empty}"), 2, "the key is empty")?;
@@ -78,11 +79,11 @@ fn each_attachment_needs_the_current_key_once() -> anyhow::Result<()> {
         // The satellite misses the detach, so it still has the data key of the earlier attachment.
         cluster.kill(&[CLIENT])?;
         process::kill(volume.engine(CLIENT)?, &cluster.dir())?;
-        cluster.run(cluster.client().detach("db1", CLIENT, true))?;
+        cluster.run(cluster.client().send(calls::detach("db1", CLIENT, true)))?;
         cluster.run(
             cluster
                 .client()
-                .attach("db1", &attachment_spec(CLIENT, "socket", true)),
+                .send(calls::attach("db1", &attachment_spec(CLIENT, "socket", true))),
         )?;
         cluster.start_again(&[CLIENT])?;
         wait::until(wait::LONG, "the attachment waits for its key", || {

@@ -47,7 +47,7 @@ fn stored_key(volume: Volume<'_>, node: &str) -> anyhow::Result<PathBuf> {
 fn create(cluster: &Cluster, sector_size: usize) -> anyhow::Result<Volume<'_>> {
     let key = key_file(cluster, "key", PASSPHRASE)?;
     cluster.storctl_line(&format!(
-        "volume create db1 {SIZE} --sector-size {sector_size} --encrypt --key-file {key}"
+        "volume create db1 {SIZE} --replicas 2 --sector-size {sector_size} --encrypt --key-file {key}"
     ))?;
     Ok(Volume::of(cluster, "db1"))
 }

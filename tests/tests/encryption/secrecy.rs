@@ -12,7 +12,7 @@ use stor_tests::{skip, wait};
 use super::{Image, PASSPHRASE, PLAINTEXT, create, install_key, stored_key};
 
 fn secrets_of(cluster: &Cluster, volume: &str) -> anyhow::Result<Secrets> {
-    let wrapped = cluster.run(cluster.client().volume_details(volume))?.wrapped_key;
+    let wrapped = cluster.run(cluster.client().volume(volume))?.wrapped_key;
     let passphrase = Passphrase::new(PASSPHRASE.as_bytes())?;
     let key = DataKey::unwrap(&wrapped.context("no wrapped key")?, &passphrase)?.expose();
     let raw: Vec<u8> = (0..64)

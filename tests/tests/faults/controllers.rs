@@ -4,6 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::{Client, Error};
 use stor_api::objects::ClassSpec;
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster};
@@ -41,26 +42,21 @@ pub(crate) async fn generate_commands(client: Client, number: usize) -> anyhow::
         let class = ClassSpec {
             name: name.clone(),
             replicas: 1,
-            pool: None,
-            tags: Vec::new(),
-            transport: None,
-            spread: None,
-            together: None,
-            scrub_days: None,
+            ..ClassSpec::default()
         };
-        let created = client.create_class(&class).await;
+        let created = client.send(calls::create_class(&class)).await;
         created.with_context(|| format!("creating class {name}"))?;
         let volume = volume::spec(&name, 1 << 20);
-        match client.create_volume(&volume).await {
+        match client.send(calls::create_volume(&volume)).await {
             // The deletion of an earlier volume with this name has not finished yet.
             Ok(_) | Err(Error::Conflict(_)) => {}
             Err(error) => return Err(error).with_context(|| format!("creating volume {name}")),
         }
-        match client.delete_volume(&name, false).await {
+        match client.send(calls::delete_volume(&name, false)).await {
             Ok(()) | Err(Error::Conflict(_) | Error::NotFound { .. }) => {}
             Err(error) => return Err(error).with_context(|| format!("deleting volume {name}")),
         }
-        let deleted = client.delete_class(&name).await;
+        let deleted = client.send(calls::delete_class(&name)).await;
         deleted.with_context(|| format!("deleting class {name}"))?;
     }
     Ok(())

@@ -55,10 +55,7 @@ fn reinstalled_node_waits_for_its_disk() -> anyhow::Result<()> {
         let volume = Volume::create(cluster, "db1", SIZE, &["s1"])?;
         let history = volume.fill_and_detach(64)?;
         wait::until(wait::LONG, "the catalogue has the pool's ID", || {
-            Ok(cluster
-                .run(cluster.client().pool_details(POOL, "s1"))?
-                .id
-                .is_some())
+            Ok(cluster.run(cluster.client().pool(POOL, "s1"))?.id.is_some())
         })?;
         cluster.kill(&["s1"])?;
         let state = cluster.dir().join("s1");
@@ -78,7 +75,7 @@ fn reinstalled_node_waits_for_its_disk() -> anyhow::Result<()> {
         // A disk from an earlier pool with the same name is not the pool's either.
         let marker = fs::read_to_string(disk.join("stor-pool.json"))?;
         let id = cluster
-            .run(cluster.client().pool_details(POOL, "s1"))?
+            .run(cluster.client().pool(POOL, "s1"))?
             .id
             .unwrap_or_default();
         fs::write(

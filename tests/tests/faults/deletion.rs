@@ -19,7 +19,7 @@ fn existing_data_file(volume: &Volume<'_>, node: &str) -> anyhow::Result<PathBuf
 
 #[test]
 fn forced_delete_lists_pending_cleanup_that_node_later_performs() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::without_trash(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         volume.fill(&medium, 256)?;
@@ -113,7 +113,7 @@ fn forced_delete_lists_pending_cleanup_that_node_later_performs() -> anyhow::Res
 
 #[test]
 fn force_deleting_offline_node_drops_its_pending_cleanup() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::without_trash(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let file = existing_data_file(&volume, "s2")?;
         cluster.kill(&["s2"])?;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::{AttachmentSpec, AttachmentState};
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{self, CLIENT, Cluster};
@@ -47,7 +48,7 @@ fn request(cluster: &Cluster, volume: Volume<'_>, node: &str, formats: bool) -> 
         formats,
         ..volume::attachment_spec(node, "fuse", false)
     };
-    cluster.run(cluster.client().attach(volume.name, &spec))?;
+    cluster.run(cluster.client().send(calls::attach(volume.name, &spec)))?;
     Ok(())
 }
 
@@ -124,7 +125,7 @@ fn link_and_use_follow_the_attachment_and_an_open_device_is_not_detached() -> an
         wait_use(cluster, volume, &[NODE], &[])?;
         ensure!(volume.engine(NODE)? == engine);
 
-        cluster.run(cluster.client().detach(volume.name, NODE, false))?;
+        cluster.run(cluster.client().send(calls::detach(volume.name, NODE, false)))?;
         wait_state(volume, AttachmentState::Detaching, "open in")?;
         let device = fs::read_link(&first)?;
         let name = device.file_name().unwrap();

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::history::History;
 use stor_tests::volume::{self, Volume};
@@ -140,7 +141,7 @@ fn writers_of_a_shared_volume_stay_connected() -> anyhow::Result<()> {
             check_clean_stops(cluster, volume, node, 2)?;
             volume.verify(&medium, &mut writer.stop()?)?;
         }
-        cluster.run(cluster.client().detach("db1", OTHER, false))?;
+        cluster.run(cluster.client().send(calls::detach("db1", OTHER, false)))?;
         sharing::wait_nodes(volume, &[CLIENT])?;
         volume.detach(CLIENT)?;
         volume.check_replicas_identical()

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::Filter;
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster};
 use stor_tests::volume::{self, Volume};
@@ -29,7 +30,9 @@ async fn create_all(
 ) -> anyhow::Result<()> {
     for count in 0..CREATES {
         let name = format!("v{number}-{count}");
-        let created = client.create_volume(&volume::spec(&name, 1 << 20)).await?;
+        let created = client
+            .send(calls::create_volume(&volume::spec(&name, 1 << 20)))
+            .await?;
         ensure!(
             created.name == name,
             "requested {name}, but the response names {}",
@@ -71,7 +74,11 @@ fn acknowledged_creates_apply_exactly_once_across_leader_crash() -> anyhow::Resu
         check_created_exactly_once(cluster, &acknowledged)?;
         // Repeating a create returns the same volume.
         for (name, id) in &acknowledged {
-            let again = cluster.run(cluster.client().create_volume(&volume::spec(name, 1 << 20)))?;
+            let again = cluster.run(
+                cluster
+                    .client()
+                    .send(calls::create_volume(&volume::spec(name, 1 << 20))),
+            )?;
             ensure!(
                 again.id == *id,
                 "the id of {name} changed from {id} to {}",

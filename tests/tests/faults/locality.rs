@@ -55,7 +55,7 @@ fn replica_follows_the_writer() -> anyhow::Result<()> {
     })?;
     run("node uncordon s3")?;
     wait::until(wait::LONG, "the replica has moved", || {
-        let now = cluster.run(cluster.client().volume_details("v1"))?;
+        let now = cluster.run(cluster.client().volume("v1"))?;
         ensure!(
             now.replicas.iter().filter(|one| one.in_sync).count() >= 2,
             "{now:?}"

@@ -12,6 +12,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
+use stor_api::calls;
 use stor_tests::block::BLOCK;
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::medium::Medium;
@@ -221,7 +222,7 @@ pub(crate) fn check_live_migration(cluster: &Cluster) -> anyhow::Result<()> {
     target.wait_progress()?;
     // The source node no longer needs the volume.
     drop(source);
-    cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
+    cluster.run(cluster.client().send(calls::detach(volume.name, CLIENT, false)))?;
     wait_nodes(volume, &[OTHER])?;
     target.wait_progress()?;
     target.execute("stop", &json!({}))?;

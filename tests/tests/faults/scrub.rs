@@ -5,6 +5,7 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt as _;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::{Event, Scrub, ScrubSpec, ScrubState};
 use stor_tests::block::BLOCK;
 use stor_tests::cluster::{self, CLIENT, Cluster, Setup};
@@ -68,7 +69,7 @@ fn start_scrub(cluster: &Cluster, volume: Volume<'_>, rate: u64, check_only: boo
         prefer: None,
         bytes_per_second: Some(rate),
     };
-    let info = cluster.run(cluster.client().scrub(volume.name, &spec))?;
+    let info = cluster.run(cluster.client().send(calls::scrub(volume.name, &spec)))?;
     Ok(info.scrub.context("no scrub was started")?.run)
 }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use anyhow::{Context as _, anyhow, ensure};
+use stor_api::calls;
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::medium::{Medium, VolumeHandle};
@@ -73,7 +74,7 @@ fn two_nodes_write_sectors_of_the_same_blocks_across_a_switchover() -> anyhow::R
         expected[7 * SECTOR..9 * SECTOR].fill(0);
 
         drop(primary);
-        cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
+        cluster.run(cluster.client().send(calls::detach(volume.name, CLIENT, false)))?;
         sharing::wait_nodes(volume, &[OTHER])?;
         secondary.write(SECTOR as u64, &[0xff; SECTOR])?;
         expected[SECTOR..2 * SECTOR].fill(0xff);

@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::{AttachmentRole, AttachmentSpec, AttachmentState};
 use stor_replication::ids::{ConfigSeq, Epoch, OpId, ReplicaId, View, VolumeId};
 use stor_replication::wire::{Header, Kind, Status};
@@ -34,7 +35,7 @@ pub(crate) fn attach(cluster: &Cluster, volume: Volume<'_>, node: &str) -> anyho
         shared: true,
         ..volume::attachment_spec(node, "socket", false)
     };
-    cluster.run(cluster.client().attach(volume.name, &spec))?;
+    cluster.run(cluster.client().send(calls::attach(volume.name, &spec)))?;
     volume.medium(&volume.wait_attached(node)?)
 }
 
@@ -183,7 +184,7 @@ fn check_resent_write_is_applied_once(cluster: &Cluster) -> anyhow::Result<()> {
     );
     // That response is lost too, and the primary is detached.
     drop((again, open));
-    cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
+    cluster.run(cluster.client().send(calls::detach(volume.name, CLIENT, false)))?;
     std::thread::sleep(ENGINE_EXIT_TIME);
     let (mut last, response) = connect_as_secondary("s1", session, 3)?;
     ensure!(
@@ -218,7 +219,7 @@ fn check_secondary_is_listed_until_fenced(cluster: &Cluster) -> anyhow::Result<(
     attach(cluster, volume, OTHER)?;
     let engine = volume.engine(CLIENT)?;
     process::pause(engine, &cluster.dir())?;
-    cluster.run(cluster.client().detach(volume.name, OTHER, true))?;
+    cluster.run(cluster.client().send(calls::detach(volume.name, OTHER, true)))?;
     let attachment = volume.attachment(OTHER)?;
     ensure!(
         attachment.state == AttachmentState::Detaching && attachment.reason.contains(CLIENT),
@@ -230,7 +231,7 @@ fn check_secondary_is_listed_until_fenced(cluster: &Cluster) -> anyhow::Result<(
     attach(cluster, volume, OTHER)?;
     let begun = Instant::now();
     for node in [CLIENT, OTHER] {
-        cluster.run(cluster.client().detach(volume.name, node, false))?;
+        cluster.run(cluster.client().send(calls::detach(volume.name, node, false)))?;
     }
     wait_nodes(volume, &[])?;
     println!("detached from both nodes: {:?}", begun.elapsed());
@@ -245,7 +246,7 @@ fn check_read_only_secondary(cluster: &Cluster, volume: Volume<'_>) -> anyhow::R
         read_only: true,
         ..volume::attachment_spec(READER, "socket", false)
     };
-    cluster.run(cluster.client().attach(volume.name, &spec))?;
+    cluster.run(cluster.client().send(calls::attach(volume.name, &spec)))?;
     let mut open = volume.medium(&volume.wait_attached(READER)?)?.open()?;
     let mut bytes = vec![0; BLOCK];
     open.read(0, &mut bytes)?;
@@ -253,7 +254,7 @@ fn check_read_only_secondary(cluster: &Cluster, volume: Volume<'_>) -> anyhow::R
         open.write(0, &bytes).is_err(),
         "a write to a read-only attachment succeeded"
     );
-    cluster.run(cluster.client().detach(volume.name, READER, false))?;
+    cluster.run(cluster.client().send(calls::detach(volume.name, READER, false)))?;
     wait_nodes(volume, &[CLIENT, OTHER])
 }
 
@@ -271,7 +272,7 @@ fn check_linearizable(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.start_again(&["s2"])?;
     workload.wait_for(10 * REQUESTS_PER_STEP)?;
     workload.supersede_first();
-    cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
+    cluster.run(cluster.client().send(calls::detach(volume.name, CLIENT, false)))?;
     wait_nodes(volume, &[OTHER])?;
     workload.wait_for(10 * REQUESTS_PER_STEP)?;
     let mut result = workload.stop()?;
@@ -318,7 +319,7 @@ fn check_device_survives_switchover(cluster: &Cluster) -> anyhow::Result<()> {
         shared: true,
         ..volume::attachment_spec(OTHER, "fuse", false)
     };
-    cluster.run(cluster.client().attach(&name, &spec))?;
+    cluster.run(cluster.client().send(calls::attach(&name, &spec)))?;
     let device = volume.medium(&volume.wait_attached(OTHER)?)?;
     let writer = Writer::start(&device, OnLoss::Fail)?;
     writer.wait_for(REQUESTS_PER_STEP)?;
@@ -328,7 +329,7 @@ fn check_device_survives_switchover(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.kill(&[OTHER])?;
     cluster.start_again(&[OTHER])?;
     writer.wait_for(REQUESTS_PER_STEP)?;
-    cluster.run(cluster.client().detach(&name, CLIENT, false))?;
+    cluster.run(cluster.client().send(calls::detach(&name, CLIENT, false)))?;
     wait_nodes(volume, &[OTHER])?;
     writer.wait_for(REQUESTS_PER_STEP)?;
     kill_engine(cluster, volume, OTHER)?;
@@ -380,7 +381,7 @@ fn two_writers_survive_relay_and_engine_failures_and_switchover() -> anyhow::Res
 
         // Stop the primary's writer before the switchover. The secondary's writer keeps running.
         let client_history = one.stop()?;
-        cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
+        cluster.run(cluster.client().send(calls::detach(volume.name, CLIENT, false)))?;
         wait_nodes(volume, &[OTHER])?;
         other.wait_for(REQUESTS_PER_STEP)?;
         ensure!(
@@ -397,7 +398,7 @@ fn two_writers_survive_relay_and_engine_failures_and_switchover() -> anyhow::Res
         let other_history = other.stop()?;
         let last = Writer::resume(&other_medium, OnLoss::End, other_history)?;
         last.wait_for(REQUESTS_PER_STEP)?;
-        cluster.run(cluster.client().detach(volume.name, OTHER, true))?;
+        cluster.run(cluster.client().send(calls::detach(volume.name, OTHER, true)))?;
         let mut other_history = last.wait_disconnected()?;
         wait_nodes(volume, &[CLIENT])?;
         one.wait_for(REQUESTS_PER_STEP)?;

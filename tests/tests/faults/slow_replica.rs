@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use anyhow::ensure;
+use stor_api::calls;
 use stor_api::objects::PoolChange;
 use stor_tests::cluster::{CLIENT, Cluster, POOL, machine_of};
 use stor_tests::volume::{self, Volume};
@@ -96,7 +97,7 @@ fn slow_one_of_two_replicas_stays_until_its_replacement_is_in_sync() -> anyhow::
             tags: Some(vec!["for-db1".to_owned()]),
             overprovision: None,
         };
-        cluster.run(cluster.client().change_pool(POOL, "s3", &tags))?;
+        cluster.run(cluster.client().send(calls::change_pool(POOL, "s3", &tags)))?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         slow_down(cluster, &writer)?;

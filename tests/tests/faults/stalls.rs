@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::{PoolChange, VolumeState};
 use stor_tests::cluster::{self, CLIENT, Cluster, POOL, machine_of};
 use stor_tests::network::{self, Cut, DATA_PORT, Network, Traffic};
@@ -37,7 +38,11 @@ fn blocked_data_port_is_reported_and_avoided_by_placement() -> anyhow::Result<()
         let address = format!("{}:{DATA_PORT}", network.address(&machine_of("s1"))?);
         let expected = format!("node {CLIENT} cannot connect to s1 at {address}: connection timed out");
         ensure!(check.message.contains(&expected), "{check:?}");
-        let placed = cluster.run(cluster.client().create_volume(&volume::spec("db4", volume::SIZE)))?;
+        let placed = cluster.run(
+            cluster
+                .client()
+                .send(calls::create_volume(&volume::spec("db4", volume::SIZE))),
+        )?;
         ensure!(
             placed.replicas.iter().all(|replica| replica.node != "s1"),
             "{placed:?}"
@@ -78,7 +83,7 @@ fn volume_suspended_on_full_pool_can_be_moved() -> anyhow::Result<()> {
             tags: Some(vec!["for-db1".to_owned()]),
             overprovision: None,
         };
-        cluster.run(cluster.client().change_pool(POOL, "s3", &tags))?;
+        cluster.run(cluster.client().send(calls::change_pool(POOL, "s3", &tags)))?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         writer.wait_for(20)?;

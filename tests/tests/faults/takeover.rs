@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_tests::block::{self, BLOCK};
 use stor_tests::cluster::{self, CLIENT, Cluster};
@@ -36,7 +37,7 @@ fn check_takeover_needs_force_and_fences(
     writer.wait_for(200)?;
 
     let spec = volume::attachment_spec(OTHER, "socket", false);
-    match cluster.run(cluster.client().attach(name, &spec)) {
+    match cluster.run(cluster.client().send(calls::attach(name, &spec))) {
         Err(Error::Conflict(problem)) => {
             let text = format!("{} {} {}", problem.title, problem.detail, problem.remedy);
             ensure!(problem.status == 409, "{problem:?}");
@@ -54,7 +55,7 @@ fn check_takeover_needs_force_and_fences(
     let (exit, _, stderr) = cluster.storctl(&["volume", "attach", name, "--node", OTHER])?;
     ensure!(exit == 4 && stderr.contains(node), "exit status {exit}: {stderr}");
     // An attached volume cannot be deleted either.
-    match cluster.run(cluster.client().delete_volume(name, false)) {
+    match cluster.run(cluster.client().send(calls::delete_volume(name, false))) {
         Err(Error::Conflict(problem)) => {
             let text = format!("{} {}", problem.title, problem.detail);
             ensure!(
@@ -90,7 +91,7 @@ fn check_concurrent_attach(cluster: &Cluster, name: &'static str, node: &'static
             let client = cluster.client_of(controller)?;
             anyhow::Ok(cluster.spawn(async move {
                 let spec = volume::attachment_spec(node, "socket", false);
-                client.attach(name, &spec).await
+                client.send(calls::attach(name, &spec)).await
             }))
         };
         let (one, other) = (request_attach("c2", node)?, request_attach("c3", OTHER)?);

@@ -58,7 +58,7 @@ fn repeated_create_says_that_nothing_was_done() -> anyhow::Result<()> {
             "volume clone db1 db3",
         ] {
             let first = cluster.storctl_line(&format!("{line} --if-exists fail"))?;
-            let second = cluster.storctl_line(line)?;
+            let second = cluster.storctl_line(&format!("{line} --if-exists keep"))?;
             ensure!(
                 first.contains("created") && !second.contains("created"),
                 "{first}{second}"

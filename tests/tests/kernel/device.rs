@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_tests::clients::{self, run_ok};
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::vm::{self, Kernel};
@@ -255,12 +256,12 @@ fn crash_during_detach(driver: Driver, cluster: &Cluster, volume: Volume<'_>) ->
             volume.engine(CLIENT)?,
         );
         process::pause(engine, &cluster.dir())?;
-        cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
+        cluster.run(cluster.client().send(calls::detach(volume.name, CLIENT, false)))?;
         wait::until(wait::LONG, "the agent is flushing the device", || {
             Ok(process::has_open(agent, &node))
         })?;
         if force {
-            cluster.run(cluster.client().detach(volume.name, CLIENT, true))?;
+            cluster.run(cluster.client().send(calls::detach(volume.name, CLIENT, true)))?;
         }
         process::kill(engine, &cluster.dir())?;
         wait::that(wait::LONG, "the volume is detached", || {
@@ -296,7 +297,7 @@ pub(crate) fn check_engine_crash_before_connection(driver: Driver, test: &str) -
         };
         let spec = volume::attachment_spec(CLIENT, driver.transport(), false);
         crash_after(&|| {
-            cluster.run(cluster.client().attach(volume.name, &spec))?;
+            cluster.run(cluster.client().send(calls::attach(volume.name, &spec)))?;
             Ok(())
         })?;
         let medium = volume.medium(&volume.wait_attached(CLIENT)?)?;
@@ -348,7 +349,7 @@ pub(crate) fn check_agent_crash_at_each_step(driver: Driver, test: &str) -> anyh
                 cluster.crash_at(CLIENT, point)?;
             }
             let spec = volume::attachment_spec(CLIENT, driver.transport(), false);
-            cluster.run(cluster.client().attach("db1", &spec))?;
+            cluster.run(cluster.client().send(calls::attach("db1", &spec)))?;
             if let Some(point) = attach_points.get(step) {
                 restart_after_crash(point)?;
             }
@@ -361,7 +362,7 @@ pub(crate) fn check_agent_crash_at_each_step(driver: Driver, test: &str) -> anyh
             if let Some(point) = detach_points.get(step) {
                 cluster.crash_at(CLIENT, point)?;
             }
-            cluster.run(cluster.client().detach("db1", CLIENT, false))?;
+            cluster.run(cluster.client().send(calls::detach("db1", CLIENT, false)))?;
             if let Some(point) = detach_points.get(step) {
                 restart_after_crash(point)?;
             }

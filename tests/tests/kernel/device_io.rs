@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Write as _;
 
 use anyhow::ensure;
+use stor_api::calls;
 use stor_api::objects::{AttachmentSpec, AttachmentState};
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{CLIENT, Cluster};
@@ -25,7 +26,7 @@ pub(crate) fn check_failure_zeroing_and_read_only(driver: Driver, cluster: &Clus
         read_only: true,
         ..volume::attachment_spec(CLIENT, driver.transport(), false)
     };
-    cluster.run(cluster.client().attach(volume.name, &spec))?;
+    cluster.run(cluster.client().send(calls::attach(volume.name, &spec)))?;
     let device = volume.wait_attached(CLIENT)?.device;
     let written = File::options()
         .write(true)

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::AttachmentSpec;
 use stor_tests::clients::{run_ok, unmount};
 use stor_tests::cluster::{CLIENT, Cluster};
@@ -143,7 +144,7 @@ fn attach_with_default_transport(
         transport: (!is_default).then(|| driver.transport().to_owned()),
         ..volume::attachment_spec(CLIENT, "", false)
     };
-    cluster.run(cluster.client().attach(volume.name, &spec))?;
+    cluster.run(cluster.client().send(calls::attach(volume.name, &spec)))?;
     let attached = volume.wait_attached(CLIENT)?;
     ensure!(
         attached.transport == driver.transport() && attached.nbd_uri.is_empty(),
@@ -198,7 +199,7 @@ fn check_detach_waits_for_users(
         disk.mount_point().join("late"),
         "written while it is being detached",
     );
-    cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
+    cluster.run(cluster.client().send(calls::detach(volume.name, CLIENT, false)))?;
     wait::that(wait::LONG, "the attachment reports the mount", || {
         let attachments = volume.get()?.attachments;
         let reported = attachments.iter().any(|one| one.reason.contains("mounted on"));
@@ -224,7 +225,7 @@ fn check_detach_waits_for_users(
     let node = fs::canonicalize(&device)?;
     run_ok("addpart", &[&node.display().to_string(), "1", "2048", "2048"])?;
     let open = fs::File::open(format!("{}p1", node.display()))?;
-    cluster.run(cluster.client().detach(volume.name, CLIENT, false))?;
+    cluster.run(cluster.client().send(calls::detach(volume.name, CLIENT, false)))?;
     let own_pid = format!("(pid {})", std::process::id());
     wait::that(
         wait::LONG,

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use stor_api::calls;
 use stor_api::objects::{AttachmentRole, AttachmentSpec};
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::medium::Medium;
@@ -41,7 +42,7 @@ fn migrate(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
             shared: true,
             ..volume::attachment_spec(node, driver.transport(), false)
         };
-        cluster.run(cluster.client().attach(volume.name, &spec))?;
+        cluster.run(cluster.client().send(calls::attach(volume.name, &spec)))?;
         volume.wait_attached(node)
     };
     let source = cluster.dir().join(format!("run/dev/{SOURCE}/drbd/by-res/Disk/0"));
@@ -64,7 +65,7 @@ fn migrate(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
     wait_open_on(cluster, &[CLIENT])?;
     // The switchover ends by giving the source an idle device.
     volume.wait_attached(SOURCE)?;
-    cluster.run(cluster.client().detach(volume.name, SOURCE, false))?;
+    cluster.run(cluster.client().send(calls::detach(volume.name, SOURCE, false)))?;
     wait::until(wait::LONG, "the source is detached", || {
         Ok(volume.get()?.attachments.len() == 1)
     })?;

@@ -29,5 +29,6 @@ mod thin_scale;
 mod thin_snapshots;
 mod thin_sparse;
 mod thin_steps;
+mod thin_upgrade;
 mod ublk;
 mod xfstests;

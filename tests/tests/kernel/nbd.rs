@@ -10,6 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::AttachmentSpec;
 use stor_device::nbddev::{self, Control, Device, NewDevice, Timeouts};
 use stor_tests::clients::run_ok;
@@ -70,7 +71,7 @@ fn check_without_driver(cluster: &Cluster) -> anyhow::Result<()> {
     let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1"])?;
     for (transport, remedy) in [("nbd", "modprobe nbd"), ("ublk", "modprobe ublk_drv")] {
         let spec = volume::attachment_spec(CLIENT, transport, false);
-        let forced = cluster.run(cluster.client().attach("db1", &spec));
+        let forced = cluster.run(cluster.client().send(calls::attach("db1", &spec)));
         let error = format!(
             "{:?}",
             forced.err().context("the attach succeeded without a driver")?
@@ -81,7 +82,7 @@ fn check_without_driver(cluster: &Cluster) -> anyhow::Result<()> {
         transport: None,
         ..volume::attachment_spec(CLIENT, "", false)
     };
-    cluster.run(cluster.client().attach("db1", &any))?;
+    cluster.run(cluster.client().send(calls::attach("db1", &any)))?;
     ensure!(volume.wait_attached(CLIENT)?.transport == "socket");
     volume.detach(CLIENT)
 }
@@ -234,11 +235,10 @@ fn check_foreign_link_is_not_reported(cluster: &Cluster, foreign: &ForeignDevice
     let name = volume.attach(CLIENT, "nbd", false)?.device;
     volume.detach(CLIENT)?;
     symlink(foreign.device.path(), &name)?;
-    cluster.run(
-        cluster
-            .client()
-            .attach("db1", &volume::attachment_spec(CLIENT, "nbd", false)),
-    )?;
+    cluster.run(cluster.client().send(calls::attach(
+        "db1",
+        &volume::attachment_spec(CLIENT, "nbd", false),
+    )))?;
     wait::that(wait::LONG, "the attachment reports the conflicting link", || {
         let now = volume.attachment(CLIENT)?;
         ensure!(now.device.is_empty(), "{now:?}");

@@ -4,6 +4,7 @@
 use std::fs;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::Filter;
 use stor_api::objects::TenantSpec;
 use stor_proto::csi::volume_content_source::{SnapshotSource, Type as Source};
@@ -168,7 +169,7 @@ fn check_detach_waits_for_pod(
     let (cluster, node) = (kubernetes.cluster(), &kubernetes.node(0)?.name);
     let volume = Volume::of(cluster, disk.id());
     volume.wait_in_sync()?;
-    cluster.run(cluster.client().detach(disk.id(), node, false))?;
+    cluster.run(cluster.client().send(calls::detach(disk.id(), node, false)))?;
     wait::that(wait::LONG, "the attachment reports the device's user", || {
         writer.healthy()?;
         let reason = volume.attachment(node)?.reason;

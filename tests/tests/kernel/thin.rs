@@ -5,6 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{Pool, PoolSpec, PoolState};
 use stor_tests::clients::run_ok;
@@ -17,7 +18,7 @@ use stor_tests::{skip, wait};
 use super::device::run;
 use super::{thin_repair, thin_steps};
 
-const VM_MEMORY_MIB: u32 = 1280;
+pub(crate) const VM_MEMORY_MIB: u32 = 1280;
 pub(crate) const MIB: u64 = 1 << 20;
 /// The name of the pool in these tests.
 pub(crate) const POOL: &str = "thin";
@@ -258,7 +259,7 @@ fn check_changed_disk_is_not_wiped(cluster: &Cluster, disk: &str, partition: &st
         shown: disks.into_iter().map(|listed| listed.version).collect(),
         ..PoolSpec::default()
     };
-    match cluster.run(cluster.client().create_pool(&spec)) {
+    match cluster.run(cluster.client().send(calls::create_pool(&spec))) {
         // The node has just rescanned its disks, so the controller already rejects the request.
         Err(Error::Conflict(problem)) if problem.code() == "disk-changed" => {}
         result => {

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use anyhow::ensure;
+use stor_api::calls;
 use stor_api::objects::AttachmentSpec;
 use stor_device::ublk::Control;
 use stor_tests::clients::run_ok;
@@ -111,7 +112,7 @@ fn default_device_grows_while_attached() -> anyhow::Result<()> {
             transport: None,
             ..volume::attachment_spec(CLIENT, "", false)
         };
-        cluster.run(cluster.client().attach(volume.name, &spec))?;
+        cluster.run(cluster.client().send(calls::attach(volume.name, &spec)))?;
         let attached = volume.wait_attached(CLIENT)?;
         ensure!(
             attached.transport == "nbd" || Control::open()?.can_resize(),

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::Filter;
 use stor_api::objects::{
     BackupJobKind, BackupJobState, BackupSpec, RemoteChange, RemoteSpec, SCHEDULE_PROPERTY, ScheduleSpec,
@@ -35,6 +36,11 @@ fn backup_is_restored_in_another_cluster() -> anyhow::Result<()> {
             let kubernetes = Kubernetes::start(second, &tenant("kc1"), 1)?;
             create_remote(second, IMPORTED, &dir)?;
             let handle = backups.latest.snapshot_id.replace(REMOTE, IMPORTED);
+            ensure!(
+                listed(&kubernetes, &handle)?.is_none(),
+                "a namesake has the backup"
+            );
+            second.storctl_line(&format!("remote hand-over {IMPORTED} kc1"))?;
             let listed = listed(&kubernetes, &handle)?.context("the backup is not listed")?;
             ensure!(listed.ready_to_use && listed.size_bytes == SIZE, "{listed:?}");
             ensure!(listed.creation_time == backups.latest.creation_time, "{listed:?}");
@@ -71,7 +77,10 @@ fn back_up_and_delete_claim(kubernetes: &Kubernetes<'_>) -> anyhow::Result<Backu
     let pod = claim.pod(0, "writer")?;
     write_synced(&pod.path.join("notes"), b"earlier")?;
     check_rejected_requests(&claim)?;
-    let job = cluster.run(client.create_backup(REMOTE, &BackupSpec::new(claim.id(), "manual")))?;
+    let job = cluster.run(client.send(calls::create_backup(
+        REMOTE,
+        &BackupSpec::new(claim.id(), "manual"),
+    )))?;
     wait::until(wait::LONG, "the manual backup is done", || {
         Ok(cluster.run(client.backup_job(&job.id))?.state == BackupJobState::Done)
     })?;
@@ -109,7 +118,7 @@ fn back_up_and_delete_claim(kubernetes: &Kubernetes<'_>) -> anyhow::Result<Backu
     let volume = claim.id().to_owned();
     claim.delete()?;
     wait_for_snapshots(cluster, &["manual"])?;
-    cluster.run(client.delete_snapshot(&volume, "manual"))?;
+    cluster.run(client.send(calls::delete_snapshot(&volume, "manual")))?;
     wait_for_no_volumes(cluster)?;
     Ok(Backups {
         earlier,
@@ -141,9 +150,11 @@ fn failed_upload_is_reported_and_repeated(claim: &Claim<'_>, mount: &Path) -> an
     let cluster = kubernetes.cluster();
     let client = cluster.client();
     let limit = |bytes_per_second| {
-        let mut change = RemoteChange::default();
-        change.max_bytes_per_second = Some(bytes_per_second);
-        cluster.run(client.change_remote(REMOTE, &change))
+        let change = RemoteChange {
+            max_bytes_per_second: Some(bytes_per_second),
+            ..RemoteChange::default()
+        };
+        cluster.run(client.send(calls::change_remote(REMOTE, &change)))
     };
     let unfinished = || -> anyhow::Result<Vec<String>> {
         let jobs = cluster.run(client.backup_jobs(&Filter::default()))?.into_iter();
@@ -164,7 +175,7 @@ fn failed_upload_is_reported_and_repeated(claim: &Claim<'_>, mount: &Path) -> an
     expect_error(deletion, Code::Aborted, "backup job")?;
 
     let job = unfinished()?.pop().context("no job is running")?;
-    cluster.run(client.cancel_backup_job(&job))?;
+    cluster.run(client.send(calls::cancel_backup_job(&job)))?;
     let request = snapshot_request(claim, "snapshot-3", REMOTE);
     let result = cluster.run(kubernetes.controller().create_snapshot(request));
     expect_error(result, Code::Internal, &job)?;
@@ -186,15 +197,17 @@ fn schedule_needs_grant_of_its_remote(other: &Kubernetes<'_>) -> anyhow::Result<
         .parameters
         .insert("schedule".to_owned(), "private".to_owned());
     let result = cluster.run(other.controller().create_volume(request));
-    expect_error(result, Code::InvalidArgument, "not granted")?;
+    expect_error(result, Code::InvalidArgument, "schedule private not found")?;
     wait_for_no_volumes(cluster)
 }
 
 fn other_tenant_sees_nothing(other: &Kubernetes<'_>, handle: &str) -> anyhow::Result<()> {
     let cluster = other.cluster();
-    let mut grant = RemoteChange::default();
-    grant.grant = vec![other.tenant().to_owned()];
-    cluster.run(cluster.client().change_remote(IMPORTED, &grant))?;
+    let grant = RemoteChange {
+        grant: vec![other.tenant().to_owned()],
+        ..RemoteChange::default()
+    };
+    cluster.run(cluster.client().send(calls::change_remote(IMPORTED, &grant)))?;
     ensure!(listed(other, handle)?.is_none());
     let request = restore_request(handle, SIZE, "");
     let result = cluster.run(other.controller().create_volume(request));
@@ -250,16 +263,18 @@ fn create_schedule(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     spec.selector = [("tier".to_owned(), "unused".to_owned())].into();
     spec.remote = Some(IMPORTED.to_owned());
     spec.keep = 1;
-    cluster.run(cluster.client().create_schedule(&spec))?;
+    cluster.run(cluster.client().send(calls::create_schedule(&spec)))?;
     Ok(())
 }
 
 pub(super) fn create_remote(cluster: &Cluster, name: &str, dir: &Path) -> anyhow::Result<()> {
-    let mut spec = RemoteSpec::default();
-    name.clone_into(&mut spec.name);
-    spec.url = format!("file://{}", dir.display());
-    spec.tenants = vec!["kc1".to_owned()];
-    cluster.run(cluster.client().create_remote(&spec))?;
+    let spec = RemoteSpec {
+        name: name.to_owned(),
+        url: format!("file://{}", dir.display()),
+        tenants: vec!["kc1".to_owned()],
+        ..RemoteSpec::default()
+    };
+    cluster.run(cluster.client().send(calls::create_remote(&spec)))?;
     Ok(())
 }
 

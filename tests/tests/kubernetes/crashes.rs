@@ -23,7 +23,9 @@ fn pod_keeps_writing_when_any_component_crashes() -> anyhow::Result<()> {
             ..Settings::default()
         };
         let kubernetes = Kubernetes::start_with(cluster, &tenant("kc1"), 2, settings)?;
-        let claim = kubernetes.claim("pvc-app", SIZE, Access::files("ext4"))?;
+        let mut request = Kubernetes::request("pvc-app", SIZE, Access::files("ext4"));
+        request.parameters.insert("replicas".to_owned(), "2".to_owned());
+        let claim = kubernetes.claim_from_request(request, Access::files("ext4"))?;
 
         let pod = claim.pod(0, "app")?;
         second_attach_is_rejected(&kubernetes, &claim)?;

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_proto::csi;
 use stor_proto::csi::volume_capability::access_mode::Mode;
@@ -221,7 +222,7 @@ fn unstage_flushes_slow_volume(kubernetes: &Kubernetes<'_>, satellite_running: b
     );
     let cluster = kubernetes.cluster();
     let node = &kubernetes.node(0)?.name;
-    cluster.run(cluster.client().detach(claim.id(), node, true))?;
+    cluster.run(cluster.client().send(calls::detach(claim.id(), node, true)))?;
     if !satellite_running {
         kubernetes.start_satellite(0)?;
     }

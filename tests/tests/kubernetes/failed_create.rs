@@ -2,6 +2,7 @@
 //! behind, because Kubernetes does not track a volume whose creation failed.
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::Filter;
 use stor_api::objects::{ClassSpec, SnapshotState, TenantChange, VolumeState};
 use stor_proto::csi;
@@ -21,7 +22,11 @@ pub(super) fn check_no_leftovers(kubernetes: &Kubernetes<'_>) -> anyhow::Result<
             quota_bytes: Some(bytes),
             ..TenantChange::default()
         };
-        cluster.run(cluster.client().change_tenant(kubernetes.tenant(), &change))
+        cluster.run(
+            cluster
+                .client()
+                .send(calls::change_tenant(kubernetes.tenant(), &change)),
+        )
     };
     let claim = kubernetes.claim("pvc-source", SMALL, Access::block())?;
     let snapshot = claim.snapshot("snapshot-source")?;
@@ -36,14 +41,10 @@ pub(super) fn check_no_leftovers(kubernetes: &Kubernetes<'_>) -> anyhow::Result<
     let nowhere = ClassSpec {
         name: "nowhere".to_owned(),
         replicas: 1,
-        pool: None,
         tags: vec!["gone".to_owned()],
-        transport: None,
-        spread: None,
-        together: None,
-        scrub_days: None,
+        ..ClassSpec::default()
     };
-    cluster.run(cluster.client().create_class(&nowhere))?;
+    cluster.run(cluster.client().send(calls::create_class(&nowhere)))?;
     quota(u64::try_from(10 * SMALL)?)?;
     for source in &sources {
         check_rejected(&claim, "pvc-quota", source, 20 * SMALL, None)?;

@@ -10,6 +10,7 @@
 )]
 
 mod backups;
+mod churn;
 mod clusters;
 mod crashes;
 mod data;

@@ -211,7 +211,7 @@ fn class_parameter_freezes_snapshots_groups_and_backups() -> anyhow::Result<()> 
                 ..Default::default()
             },
         ))?;
-        let all = cluster.run(cluster.client().snapshots_with_details(&Filter::default()))?;
+        let all = cluster.run(cluster.client().snapshots(&Filter::default()))?;
         ensure!(
             all.iter()
                 .map(|one| one.freeze)

@@ -5,6 +5,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::{ClassSpec, NodeChange, PoolChange, ReplicaState, Volume};
 use stor_proto::csi;
 use stor_proto::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
@@ -34,13 +35,14 @@ fn replica_placement_follows_class_and_topology() -> anyhow::Result<()> {
             };
             let change = NodeChange {
                 properties: [("zone".to_owned(), zone.to_owned())].into(),
+                address: None,
             };
-            cluster.run(cluster.client().change_node(node, &change))?;
+            cluster.run(cluster.client().send(calls::update_node(node, &change)))?;
             let change = PoolChange {
                 tags: Some(vec![tag.to_owned()]),
                 overprovision: None,
             };
-            cluster.run(cluster.client().change_pool(POOL, node, &change))?;
+            cluster.run(cluster.client().send(calls::change_pool(POOL, node, &change)))?;
         }
         placement_in_pod_zone(&kubernetes)?;
         placement_follows_class(&kubernetes)
@@ -108,7 +110,11 @@ fn placement_in_pod_zone(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         let volume = cluster.run(cluster.client().volume(&created.volume_id))?;
         let in_preferred_zone = replica_nodes(&volume).contains(STORAGE[0]) == (zone == "a");
         ensure!(in_preferred_zone, "{zone}: {:?}", replica_nodes(&volume));
-        cluster.run(cluster.client().delete_volume(&created.volume_id, false))?;
+        cluster.run(
+            cluster
+                .client()
+                .send(calls::delete_volume(&created.volume_id, false)),
+        )?;
     }
     let mut capacity = |parameters: &HashMap<String, String>, zone: &str| -> anyhow::Result<i64> {
         let request = csi::GetCapacityRequest {
@@ -137,12 +143,8 @@ fn class(name: &str, replicas: u8, tag: &str) -> ClassSpec {
     ClassSpec {
         name: name.to_owned(),
         replicas,
-        pool: None,
         tags: vec![tag.to_owned()],
-        transport: None,
-        spread: None,
-        together: None,
-        scrub_days: None,
+        ..ClassSpec::default()
     }
 }
 
@@ -170,7 +172,7 @@ fn placement_follows_class(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         class("fast", 2, "fast"),
         class("nowhere", 1, "gone"),
     ] {
-        cluster.run(cluster.client().create_class(&one))?;
+        cluster.run(cluster.client().send(calls::create_class(&one)))?;
     }
     // The claim names a VolumeAttributesClass when it is created.
     let access = Access::files("ext4");

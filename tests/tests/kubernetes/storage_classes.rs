@@ -6,6 +6,7 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::{NodeChange, PoolChange, VolumeState};
 use stor_proto::csi;
@@ -66,12 +67,18 @@ fn classes_of_linstor_and_longhorn_work() -> anyhow::Result<()> {
             let properties = parameters(&[("zone", zone), ("rack", node)])
                 .into_iter()
                 .collect();
-            cluster.run(cluster.client().change_node(node, &NodeChange { properties }))?;
+            cluster.run(cluster.client().send(calls::update_node(
+                node,
+                &NodeChange {
+                    properties,
+                    address: None,
+                },
+            )))?;
             let change = PoolChange {
                 tags: Some(vec![tag.to_owned(), "storage".to_owned()]),
                 overprovision: None,
             };
-            cluster.run(cluster.client().change_pool(POOL, node, &change))?;
+            cluster.run(cluster.client().send(calls::change_pool(POOL, node, &change)))?;
         }
         linstor(&kubernetes)?;
         longhorn(&kubernetes)?;
@@ -266,9 +273,9 @@ fn deleted_claim_waits_for_its_snapshots_and_then_in_the_trash() -> anyhow::Resu
 
             let manifests = cluster.storctl_line(&format!("volume undelete {name}"))?;
             for line in [
-                &format!("volumeHandle: \"{name}\""),
-                "namespace: \"shop\"",
-                "fsType: \"ext4\"\n",
+                &format!("volumeHandle: {name}"),
+                "namespace: shop",
+                "fsType: ext4\n",
             ] {
                 ensure!(
                     manifests.starts_with("---") && manifests.contains(line),

@@ -177,7 +177,7 @@ fn idle_device_is_taken_for_a_change_only_if_its_engine_is_gone() -> anyhow::Res
         shut_down(cluster, "s1")?;
         wait::until(wait::LONG, "the engines are gone", || {
             let gone = |name| {
-                let volume = cluster.run(cluster.client().volume_details(name))?;
+                let volume = cluster.run(cluster.client().volume(name))?;
                 anyhow::Ok(volume.offline_unused == ["s1"] && volume.offline_running.is_empty())
             };
             Ok(gone(DISK)? && gone(OTHER_DISK)?)

@@ -121,7 +121,7 @@ fn checksums_of_a_resource_are_those_of_its_class() -> anyhow::Result<()> {
 fn deleted_resource_comes_back_from_the_trash_of_its_class() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         let api = Api::admin(cluster)?;
-        cluster.storctl_line("class create kept --keep-deleted 1d")?;
+        cluster.storctl_line("class create kept --keep-deleted 1d --replicas 2")?;
         api.spawn("kept", "res1")?;
         fill(Volume::of(cluster, "res1"), 1, 1)?;
         check(
@@ -131,13 +131,15 @@ fn deleted_resource_comes_back_from_the_trash_of_its_class() -> anyhow::Result<(
             None,
         )?;
         refused(cluster, "volume rename res1 res2", "LINSTOR")?;
+        let id = Volume::of(cluster, "res1").get()?.id;
         api.delete(&format!("{RD}/res1"))?;
         ensure!(api.get(RD)? == json!([]) && api.resources("res1")?.is_empty());
         // The name is free.
         api.spawn("DfltRscGrp", "res1")?;
         api.delete(&format!("{RD}/res1"))?;
 
-        cluster.storctl_line("volume undelete res1")?;
+        refused(cluster, "volume undelete res1", "the trash has 2 volumes")?;
+        cluster.storctl_line(&format!("volume undelete {id}"))?;
         let definition = api.get(&format!("{RD}/res1"))?;
         ensure!(definition["props"]["Aux/owner"] == "me", "{definition}");
         ensure!(api.nodes("res1", is_diskful)?.len() == 2);

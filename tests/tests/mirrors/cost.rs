@@ -34,7 +34,7 @@ fn small_change_in_a_large_volume_transfers_little() -> anyhow::Result<()> {
                 .map(|_| println!("{line} took {:.1?}", start.elapsed()))
         };
         fill(Volume::create(a, "db1", 2048 * MIB, &["s1"])?, 2048, 1)?;
-        a.ok(&format!("{SCHEDULE} --keep 2 --volume db1"))?;
+        a.ok(&format!("{SCHEDULE} --keep 2 --volume db1 --verify-every 0"))?;
         a.run_schedule("db1")?;
         b.ok("mirror create db1 --source db1 --replicas 2")?;
         for site in [a, b] {

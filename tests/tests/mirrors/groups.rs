@@ -49,11 +49,7 @@ fn drill_clones_all_members_or_none_and_the_mirrors_go_on() -> anyhow::Result<()
         b.refused("mirror drill --group dr --suffix A/B", "suffix")?;
 
         let claims = b.ok("mirror drill --group dr --suffix test")?;
-        for part in [
-            "volumeHandle: \"db1-test\"",
-            "namespace: \"shop-test\"",
-            "name: \"log1\"",
-        ] {
+        for part in ["volumeHandle: db1-test", "namespace: shop-test", "name: log1"] {
             ensure!(claims.contains(part), "{claims}");
         }
         fill(Volume::of(a, "db1"), 1, 2)?;
@@ -151,7 +147,14 @@ fn member_stays_one_without_its_grant_and_is_named_when_it_leaves() -> anyhow::R
         }
         a.ok("volume create idx1 4Mi --tenant t1")?;
         a.ok("volume set idx1 --property app=shop")?;
-        b.wait_applied("idx1", &a.run_schedule("idx1")?)?;
+        let first = a.run_schedule("idx1")?;
+        wait::until(wait::LONG, "the namesake is not taken for the owner", || {
+            Ok(b.ok("status -o json")?
+                .contains("the tenant t1 of another cluster"))
+        })?;
+        b.refused("mirror create --group dr", "remote hand-over offsite t1")?;
+        b.ok("remote hand-over offsite t1")?;
+        b.wait_applied("idx1", &first)?;
         a.ok("remote revoke offsite t1 --yes")?;
         ensure!(a.ok("mirror demote --group dr")?.contains("idx1 is a standby"));
         b.ok("mirror promote --group dr")?;

@@ -1,6 +1,7 @@
 //! Restores into an existing volume.
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::BackupJob;
 use stor_tests::cluster::CLIENT;
 use stor_tests::volume::Volume;
@@ -65,7 +66,7 @@ fn cancelled_restore_blocks_attaching_until_it_is_rolled_back_or_repeated() -> a
             let id = restore(site, "--no-wait")?.id;
             site.wait_changed("db1", previous)?;
             site.refuses_to_attach("db1", "restore")?;
-            site.run(site.client().cancel_backup_job(&id))?;
+            site.run(site.client().send(calls::cancel_backup_job(&id)))?;
             let job = wait_for_job(site, &id, |job| job.state.is_finished())?;
             site.wait_check("RESTORE_INCOMPLETE")?;
             ensure!(site.digest("db1")? != good, "the restore ended too soon");

@@ -83,7 +83,13 @@ fn two_primaries_are_reported_and_keep_their_data() -> anyhow::Result<()> {
         let last = a.run_schedule("db1")?;
         b.wait_applied("db1", &last)?;
         b.check("db1", a.digest("db1")?)?;
-        a.wait_list("backup list", &[&backups[0], &backups[2], &kept, &last])?;
+        // A run on request displaces only its like.
+        let all = a.ok("backup list -o name")?;
+        let promoted = all
+            .lines()
+            .find(|name| name.contains("@promoted-"))
+            .context("no backup of the promotion")?;
+        a.wait_list("backup list", &[&backups[0], &backups[2], &kept, &last, promoted])?;
         ensure!(a.export(&kept)? == diverged);
         b.ok(&format!("backup restore {kept} --as diverged"))?;
         b.check("diverged", diverged)

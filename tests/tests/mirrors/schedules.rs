@@ -52,6 +52,7 @@ fn snapshots_of_a_mirror_do_not_fill_the_quota_that_a_schedule_needs() -> anyhow
         a.ok("volume create db1 8Mi --tenant t")?;
         a.ok(&format!("{SCHEDULE} --keep 8 --volume db1"))?;
         a.run_schedule("db1")?;
+        b.ok("remote hand-over offsite t")?;
         b.ok("mirror create db1 --source db1")?;
         for (from, to) in [(a, b), (b, a)] {
             from.ok("mirror demote db1")?;

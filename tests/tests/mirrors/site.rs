@@ -6,7 +6,7 @@ use std::process::Output;
 
 use anyhow::{Context as _, ensure};
 use blake3::Hash;
-use stor_api::objects::{BackupJob, Mirror, MirrorState, VolumeDetails};
+use stor_api::objects::{self, BackupJob, Mirror, MirrorState};
 use stor_test_support::minio::Minio;
 use stor_tests::cluster::{CLIENT, Cluster, STORAGE, Setup};
 use stor_tests::relay::Relay;
@@ -159,8 +159,8 @@ impl Site {
             .map(drop)
     }
 
-    pub(super) fn details(&self, volume: &str) -> anyhow::Result<VolumeDetails> {
-        Ok(self.run(self.client().volume_details(volume))?)
+    pub(super) fn details(&self, volume: &str) -> anyhow::Result<objects::Volume> {
+        Ok(self.run(self.client().volume(volume))?)
     }
 
     /// Runs the schedule `dr`, and returns its backup of `volume` as `VOLUME@NAME`.
@@ -277,7 +277,7 @@ impl Site {
     pub(super) fn recover(&self) -> anyhow::Result<()> {
         self.start_again(&self.daemons())?;
         for node in STORAGE.into_iter().chain([CLIENT]) {
-            self.wait_node(node, stor_api::objects::NodeState::Online)?;
+            self.wait_node(node, objects::NodeState::Online)?;
         }
         Ok(())
     }

@@ -12,15 +12,6 @@ use stor_tests::{http, wait};
 use super::{parsed, texts};
 use crate::mirrors::{PRIMARY_METRICS, STANDBY_METRICS};
 
-/// The names of release 0.1.0 that promtool's lint rejects. Never add to this list.
-const LINT_EXEMPT: [&str; 6] = [
-    "stor_last_event",
-    "stor_raft_applied_index",
-    "stor_raft_term",
-    "stor_volume_held_last_microseconds",
-    "stor_volume_held_longest_microseconds",
-    "stor_volume_held_p99_microseconds",
-];
 /// Thin pools need a virtual machine. `kernel::thin_full` reads these metrics there.
 const THIN_POOLS_ONLY: [&str; 2] = [
     "stor_pool_metadata_capacity_bytes",
@@ -88,13 +79,8 @@ fn metrics_pass_promtool_cover_the_queries_and_survive_a_leader_change() -> anyh
 }
 
 fn lint(cluster: &Cluster, page: &str) -> anyhow::Result<()> {
-    let is_exempt = |line: &&str| line.split([' ', '{']).any(|word| LINT_EXEMPT.contains(&word));
-    let checked = page
-        .lines()
-        .filter(|line| !is_exempt(line))
-        .flat_map(|line| [line, "\n"]);
     let path = cluster.scratch().join("metrics.txt");
-    fs::write(&path, checked.collect::<String>())?;
+    fs::write(&path, page)?;
     let output = Command::new("promtool")
         .args(["check", "metrics"])
         .stdin(fs::File::open(path)?)

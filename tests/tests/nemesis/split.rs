@@ -4,6 +4,7 @@
 use std::process::Command;
 
 use anyhow::ensure;
+use stor_api::calls;
 use stor_tests::cluster::{self, CLIENT, SECOND_CLIENT};
 use stor_tests::nemesis::{Partition, Scenario, cuts};
 use stor_tests::network::{self, Network};
@@ -50,7 +51,7 @@ fn only_one_engine_serves_after_takeover_in_partition() -> anyhow::Result<()> {
             wait::LONG,
             "the forced attach on the majority side succeeds",
             || {
-                let result = cluster.run(cluster.client().attach(volume.name, &spec));
+                let result = cluster.run(cluster.client().send(calls::attach(volume.name, &spec)));
                 Ok(result.map(drop).map_err(|error| error.to_string()))
             },
         )?;

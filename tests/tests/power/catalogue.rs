@@ -9,6 +9,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{VolumeSpec, VolumeState};
 use stor_tests::cluster::{CONTROLLERS, Cluster, POOL};
@@ -73,7 +74,7 @@ impl ExpectedVolumes {
         if self.created.len() >= MAX_VOLUMES
             && let Some(name) = self.created.pop_first()
         {
-            let acknowledged = client.delete_volume(&name, false).await.is_ok();
+            let acknowledged = client.send(calls::delete_volume(&name, false)).await.is_ok();
             let to = if acknowledged {
                 &mut self.deleted
             } else {
@@ -89,7 +90,7 @@ impl ExpectedVolumes {
             pool: Some(POOL.to_owned()),
             ..volume::spec(&name, SIZE)
         };
-        let acknowledged = client.create_volume(&spec).await.is_ok();
+        let acknowledged = client.send(calls::create_volume(&spec)).await.is_ok();
         let to = if acknowledged {
             &mut self.created
         } else {

@@ -11,6 +11,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use stor_api::calls;
 use stor_api::client::{Client, LOCAL_SOCKET, Options};
 use stor_api::objects::{CatalogueInfo, NodeKind, NodeSpec};
 use stor_tests::lossy::rng::LossRng;
@@ -173,7 +174,7 @@ fn create_backup(fixture: &Fixture) -> anyhow::Result<CatalogueInfo> {
             properties: [].into(),
             tenant: None,
         };
-        fixture.runtime.block_on(client.create_node(&node))?;
+        fixture.runtime.block_on(client.send(calls::create_node(&node)))?;
         let mut file = fs::File::create(fixture.backup())?;
         fixture.runtime.block_on(client.backup(false, &mut file))?;
         Ok(fixture.runtime.block_on(client.catalogue())?)

@@ -1,7 +1,7 @@
 //! What the success or the failure of a `storctl` command implies.
 
 use anyhow::ensure;
-use stor_api::objects::{ChecksumState, ReplicaState, Schedule, ScrubState, VolumeDetails, VolumeState};
+use stor_api::objects::{ChecksumState, ReplicaState, Schedule, ScrubState, Volume, VolumeState};
 
 use super::io::BLOCK_BYTES;
 use super::model::{Content, Damage};
@@ -57,18 +57,17 @@ impl World {
         let schedules: Vec<Schedule> = self.site.get("schedule list")?.unwrap_or_default();
         let schedule = schedules.iter().find(|one| one.name == *name);
         let target = schedule.and_then(|one| self.view.volume(one.target.volume.as_ref()?));
-        Ok(target.is_some_and(|one| {
-            one.retired && answer.stderr.contains(&format!("volume {} is ", one.volume.name))
-        }))
+        Ok(target
+            .is_some_and(|one| one.retired && answer.stderr.contains(&format!("volume {} is ", one.name))))
     }
 
     /// Checks what status 0 promises.
     pub(super) fn check_done(&mut self, words: &[&str], answer: &Answer) -> anyhow::Result<()> {
         let name = new_volume(words).or(words.get(2).copied()).unwrap_or_default();
         let volume = self.view.volume(name).cloned();
-        let holds = |condition: &dyn Fn(&VolumeDetails) -> bool| volume.as_ref().is_some_and(condition);
-        let is_on = |volume: &VolumeDetails, flag| {
-            let mut replicas = volume.volume.replicas.iter();
+        let holds = |condition: &dyn Fn(&Volume) -> bool| volume.as_ref().is_some_and(condition);
+        let is_on = |volume: &Volume, flag| {
+            let mut replicas = volume.replicas.iter();
             replicas.any(|one| {
                 Some(one.node.as_str()) == option(words, flag) && one.state != ReplicaState::Deleting
             })
@@ -79,7 +78,7 @@ impl World {
                 let mut names = names.iter().filter(|name| name.contains('@'));
                 names.all(|name| self.keep(name, self.id_of(name)))
             }
-            ["backup", "create", ..] => self.keep_backup(name)?,
+            ["backup", "create" | "undelete", ..] => self.keep_backup(name)?,
             ["schedule", "run", ..] => {
                 let volumes = answer.json["volumes"].as_array().into_iter().flatten();
                 let mut is_done = true;
@@ -93,17 +92,9 @@ impl World {
                 is_done
             }
             ["volume", "delete", _, "--keep-snapshots"] => {
-                !holds(&|one| !one.retired && one.volume.state != VolumeState::Deleting)
+                !holds(&|one| !one.retired && one.state != VolumeState::Deleting)
             }
-            ["volume", "delete", ..] => {
-                let kept = self
-                    .view
-                    .in_trash(name)
-                    .into_iter()
-                    .map(|id| (id, format!("{name} in the trash")));
-                self.model.kept.extend(kept);
-                volume.is_none()
-            }
+            ["volume", "delete", ..] => volume.is_none(),
             ["volume", "purge", ..] => self.view.in_trash(name).is_empty(),
             ["volume", "rename", _, new, ..] => {
                 volume.is_none() && self.id_of(new).as_deref() == answer.json["id"].as_str()
@@ -111,7 +102,8 @@ impl World {
             ["volume", "undelete", ..] => {
                 let id = answer.json["id"].as_str().unwrap_or_default();
                 let snapshots = self.model.deleted_with.remove(id).unwrap_or_default();
-                self.id_of(option(words, "--as").unwrap_or(name)).as_deref() == Some(id)
+                let name = option(words, "--as").unwrap_or(name);
+                self.keep(name, self.id_of(name).filter(|own| own == id))
                     && snapshots
                         .iter()
                         .all(|id| self.view.snapshots.iter().any(|one| one.id == *id))
@@ -119,19 +111,15 @@ impl World {
             ["snapshot", "delete", ..] => self.view.snapshot(name).is_none(),
             ["backup", "delete", ..] => self.defers(name, false) || self.view.backup(name).is_none(),
             ["volume", "resize", ..] => holds(&|one| {
-                one.volume.growing_to_bytes.is_none()
-                    && Some(one.volume.size_bytes) == answer.json["size_bytes"].as_u64()
+                one.growing_to_bytes.is_none() && Some(one.size_bytes) == answer.json["size_bytes"].as_u64()
             }),
-            ["volume", "attach", _, "--node", node, ..] => holds(&|one| {
-                one.volume
-                    .attachments
-                    .iter()
-                    .any(|attachment| attachment.node == *node)
-            }),
+            ["volume", "attach", _, "--node", node, ..] => {
+                holds(&|one| one.attachments.iter().any(|attachment| attachment.node == *node))
+            }
             ["volume", "detach", _, "--node", node, ..] => self
                 .listed(name)
                 .is_some_and(|one| one.attachments.iter().all(|attachment| attachment.node != *node)),
-            ["volume", "detach", ..] => holds(&|one| one.volume.attachments.is_empty()),
+            ["volume", "detach", ..] => holds(&|one| one.attachments.is_empty()),
             ["volume", "set", _, "--checksums", "on", "--wait"] => {
                 holds(&|one| one.checksums.state == ChecksumState::On)
             }
@@ -144,14 +132,14 @@ impl World {
                 .view
                 .volumes
                 .iter()
-                .flat_map(|one| &one.volume.replicas)
+                .flat_map(|one| &one.replicas)
                 .all(|one| one.node != *node),
             ["node", "ok-to-stop", node] => self.check_can_stop(node).map(|()| true)?,
             _ => true,
         };
         ensure!(is_done, "{NOT_DONE}: the cluster lists {:?}", self.view);
         if let (Some(count), Some(volume)) = (option(words, "--replicas"), volume) {
-            self.model.replicas.insert(volume.volume.id, count.parse()?);
+            self.model.replicas.insert(volume.id, count.parse()?);
         }
         Ok(())
     }
@@ -180,7 +168,7 @@ impl World {
 
     /// The number of the last scrub of a volume, if it has run to its own end.
     pub(super) fn scrubs(&self, name: &str) -> Option<u64> {
-        let scrub = self.view.volume(name)?.volume.scrub.as_ref()?;
+        let scrub = self.view.volume(name)?.scrub.as_ref()?;
         matches!(scrub.state, ScrubState::Complete | ScrubState::TooMuch).then_some(scrub.run)
     }
 

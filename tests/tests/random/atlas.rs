@@ -87,7 +87,7 @@ fn is_plain(block: &Block) -> bool {
 impl World {
     /// The ID of a volume, or of a snapshot that is given as `VOLUME@NAME`.
     pub(super) fn id_of(&self, object: &str) -> Option<String> {
-        let volume = self.view.volume(object).map(|one| &one.volume.id);
+        let volume = self.view.volume(object).map(|one| &one.id);
         volume.or(self.view.snapshot(object).map(|one| &one.id)).cloned()
     }
 
@@ -106,7 +106,7 @@ impl World {
     /// All volumes and ready snapshots.
     pub(super) fn objects(&self) -> Vec<(String, String)> {
         let volumes = self.view.volumes.iter();
-        volumes.flat_map(|one| self.family(&one.volume.name)).collect()
+        volumes.flat_map(|one| self.family(&one.name)).collect()
     }
 
     pub(super) fn copies(&self, object: &str) -> Vec<Copy> {
@@ -117,7 +117,7 @@ impl World {
         let Some(volume) = object.split('@').next().and_then(|name| view.volume(name)) else {
             return Vec::new();
         };
-        let (id, replicas) = (&volume.volume.id, &volume.volume.replicas);
+        let (id, replicas) = (&volume.id, &volume.replicas);
         let is_in_sync = |replica: &Replica| replica.in_sync && replica.state == ReplicaState::InSync;
         let copy = |node: &str, pool: &str, stem: String, table: &str, is_current| Copy {
             node: node.to_owned(),
@@ -223,7 +223,7 @@ impl World {
     /// Damages one block on every replica of a volume, if a snapshot or a backup has it. A client then meets the loss.
     pub(super) fn lose(&mut self, name: &str, first: u64) -> anyhow::Result<bool> {
         let is_calm = self.faults.is_empty() && self.observe()?;
-        let Some(volume) = self.view.volume(name).map(|one| &one.volume).filter(|_| is_calm) else {
+        let Some(volume) = self.view.volume(name).filter(|_| is_calm) else {
             return Ok(false);
         };
         let (id, copies) = (volume.id.clone(), self.copies(name));
@@ -343,7 +343,7 @@ impl World {
 
     /// Checks that each damaged block that a scrub has met has a good copy on another node than `node`.
     pub(super) fn check_can_stop(&self, node: &str) -> anyhow::Result<()> {
-        for volume in self.view.volumes.iter().map(|one| &one.volume) {
+        for volume in &self.view.volumes {
             let (content, copies) = (self.model.get(&volume.id), self.copies(&volume.name));
             let met = content.indices(|block| block.is_owed() && block.damage == Damage::Scrubbed);
             let others = copies.iter().filter(|copy| copy.node != node);

@@ -32,7 +32,7 @@ impl World {
         }
         let pools: Vec<Pool> = self.site.get("pool list")?.unwrap_or_default();
         let volumes = self.view.volumes.iter().chain(&self.view.trash);
-        let volumes = volumes.map(|one| format!("{} {} {}", one.volume.id, one.volume.name, one.retired));
+        let volumes = volumes.map(|one| format!("{} {} {}", one.id, one.name, one.retired));
         Ok(Some(SavedCatalogue {
             objects: volumes
                 .chain(pools.iter().map(|one| format!("{}/{}", one.node, one.name)))
@@ -74,6 +74,7 @@ impl World {
         }
         self.model.protection.clear();
         self.model.replicas.clear();
+        self.forget_overwritten();
         self.may_have_orphans = true;
         self.note_fault();
         self.replace_controller()?;
@@ -120,8 +121,8 @@ impl World {
             .iter()
             .chain(&self.view.unmodelled)
             .chain(&self.view.trash);
-        let locked = all.filter(|one| one.volume.state == VolumeState::CatalogueBehind);
-        for name in locked.map(|one| one.volume.name.clone()).collect::<Vec<_>>() {
+        let locked = all.filter(|one| one.state == VolumeState::CatalogueBehind);
+        for name in locked.map(|one| one.name.clone()).collect::<Vec<_>>() {
             let answer = self.site.storctl(&format!("volume adopt {name}"))?;
             self.note(&format!(
                 "volume adopt {name}: {:?} {}",

@@ -18,8 +18,7 @@ const IMAGE_BLOCKS: u64 = 768;
 
 /// What a command can change, and the cluster does not change by itself while it has nothing to do.
 fn settings(view: &View) -> String {
-    let volumes = view.volumes.iter().map(|details| {
-        let one = &details.volume;
+    let volumes = view.volumes.iter().map(|one| {
         let replicas: Vec<_> = one
             .replicas
             .iter()
@@ -31,11 +30,11 @@ fn settings(view: &View) -> String {
             .map(|attachment| &attachment.node)
             .collect();
         let flags = (
-            details.protected,
-            details.retired,
-            details.checksums.state == ChecksumState::Off,
+            one.protected,
+            one.retired,
+            one.checksums.state == ChecksumState::Off,
         );
-        let rules = (&one.class, one.min_in_sync, &one.limits, &details.schedules);
+        let rules = (&one.class, one.min_in_sync, &one.limits, &one.schedules);
         (&one.id, &one.name, one.size_bytes, replicas, users, flags, rules)
     });
     // The steps name what they create `n` and a number. Other snapshots are temporary, or are pruned.
@@ -55,7 +54,7 @@ impl World {
     pub(super) fn command(&mut self, words: &[&str], interrupt: Option<Duration>) -> anyhow::Result<Outcome> {
         if let ["volume", "detach", name, options @ ..] = words
             && !options.contains(&"--node")
-            && let Some([others @ .., _]) = self.view.volume(name).map(|one| &one.volume.attachments[..])
+            && let Some([others @ .., _]) = self.view.volume(name).map(|one| &one.attachments[..])
         {
             for node in others.iter().map(|one| one.node.clone()).collect::<Vec<_>>() {
                 let outcome = self.step(&[words, &["--node", &node]].concat().join(" "))?;
@@ -74,7 +73,7 @@ impl World {
                 .view
                 .volumes
                 .iter()
-                .all(|one| is_at_rest(one) && !is_moving(&one.volume));
+                .all(|one| is_at_rest(one) && !is_moving(one));
         let (before, source) = (settings(&self.view), self.source(words));
         let scrubs_before = words.get(2).and_then(|name| self.scrubs(name));
         let warnings = (!is_dry).then(|| self.heed_plan(&line)).transpose()?;
@@ -107,6 +106,15 @@ impl World {
         }
         let is_done = answer.outcome == Outcome::Done;
         self.is_busy |= answer.outcome == Outcome::Unknown;
+        let overwritten = match words {
+            ["snapshot", "rollback", snapshot] => {
+                snapshot.split('@').next().and_then(|name| self.view.volume(name))
+            }
+            _ => None,
+        };
+        // Its replicas may lose the good copy of a damaged block, and nothing repairs them.
+        let overwritten = overwritten.map(|one| (one.clone(), self.model.get(&one.id).copy(true)));
+        self.expect_undo(words, is_done);
         self.allow_effects(words, source.as_ref(), is_done);
         let is_observed = self.observe()?;
         if let (["snapshot", "rollback", snapshot], Some(content)) = (words, &source)
@@ -125,6 +133,9 @@ impl World {
             }
             (restored.gap, restored.without_table) = (old.gap, old.without_table.clone());
             self.model.replace(&id, &restored, is_done);
+        }
+        if let Some((volume, content)) = overwritten.filter(|_| is_done && is_observed) {
+            self.keep_overwritten(&volume, content)?;
         }
         match words {
             ["volume", "scrub", name, ..] => {
@@ -171,7 +182,7 @@ impl World {
                 let (Some(volume), file) = (self.view.volume(name), self.site.file("volume.yaml")) else {
                     return Ok(None);
                 };
-                let size = volume.volume.size_bytes / 1024;
+                let size = volume.size_bytes / 1024;
                 fs::write(
                     &file,
                     format!("volumes: [{{name: {name}, size: {size}Ki, replicas: {replicas}}}]"),
@@ -211,6 +222,9 @@ impl World {
             }
             _ => option(words, "--from-snapshot").or(option(words, "--from-volume"))?,
         };
+        if let Some((_, name)) = object.split_once('@').filter(|(_, name)| self.model.knows(name)) {
+            return Some(self.model.get(name).clone());
+        }
         let id = self.id_of(object)?;
         // A rollback replaces good data, so it must wait for a good copy of each block.
         let mut content = self
@@ -253,11 +267,11 @@ impl World {
                     .deleted_with
                     .insert(id, snapshots.map(|(_, id)| id.clone()).collect());
             }
-            ["volume", "purge", key, ..] => self
-                .view
-                .in_trash(key)
-                .iter()
-                .for_each(|id| _ = self.model.kept.remove(id)),
+            // The overwritten content has the replicas of its time.
+            ["snapshot", "rollback", name] if name.contains("@before-rollback-") => {
+                let id = name.split('@').next().and_then(|name| self.id_of(name));
+                self.model.replicas.remove(&id.unwrap_or_default());
+            }
             ["snapshot", "delete", ..] => {
                 self.model.kept.remove(&id);
                 self.view.snapshots.retain(|one| one.id != id);

@@ -3,15 +3,12 @@
 //! A fault that matters needs several steps on one object. So a run enables few features and faults (swarm testing),
 //! stays with one volume, repeats operations, and often follows a fault with something that meets it.
 
-use std::env;
-
 use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::lossy::rng::LossRng;
 
 use super::operations::{
     DELETING, FEATURES, GUEST_FAULTS, Group, OPERATIONS, REACTIONS, RESTARTS, SOAK_FAULTS,
 };
-use super::site::Site;
 use super::verdicts::Outcome;
 use super::world::{SCHEDULED, World};
 
@@ -76,7 +73,7 @@ impl Draw {
             Place::Soak => SOAK_FAULTS.to_vec(),
             Place::Guest(_) => GUEST_FAULTS.to_vec(),
         };
-        let may_be_large = place != Place::Soak && env::var_os("STOR_RANDOM_SMALL").is_none();
+        let may_be_large = place != Place::Soak;
         draw.start = draw.among(|one| one.0 == Group::Start && (may_be_large || !is_large(one)));
         let features = [DELETING, FEATURES, FEATURES].map(|groups| draw.pick(groups));
         draw.features.extend(features);
@@ -201,7 +198,7 @@ impl Draw {
             return world.step("heal").map(drop);
         }
         let usable = world.view.volumes.iter().filter(|one| !one.retired);
-        let names: Vec<_> = usable.map(|one| one.volume.name.clone()).collect();
+        let names: Vec<_> = usable.map(|one| one.name.clone()).collect();
         if names.is_empty() {
             let outcome = self.run(world, self.start.2)?;
             world.summary.count(self.start.2, outcome, 1);
@@ -214,9 +211,6 @@ impl Draw {
             self.nth = self.pick(&[0, 0, 1, 1, 2]);
         }
         let operation = self.operation();
-        if operation.0 == Group::Names && !Site::has_command("volume undelete")? {
-            return Ok(());
-        }
         self.last = Some(operation);
         let mut template = operation.2.to_owned();
         if template.contains("COMMAND") {
@@ -264,7 +258,7 @@ impl Draw {
         let Some(volume) = world.view.volume(&name) else {
             return Ok(());
         };
-        let is_attached = !volume.volume.attachments.is_empty();
+        let is_attached = !volume.attachments.is_empty();
         let has_snapshot = world.view.snapshots_of(&name).next().is_some();
         let keeper = if self.chance(70) {
             "schedule run SCHEDULE"
@@ -315,7 +309,7 @@ impl Draw {
         let is_large = world
             .view
             .volume(&volume)
-            .is_some_and(|one| one.volume.size_bytes > 1 << 40);
+            .is_some_and(|one| one.size_bytes > 1 << 40);
         let offset = self.rng.below(128) + if is_large { self.pick(&FAR_APART) } else { 0 };
         let nth = self.nth;
         let mut any = |names: &[&str]| (!names.is_empty()).then(|| self.pick(names).to_owned());

@@ -101,7 +101,7 @@ impl World {
 
     /// Records which checksums a node may not have stored. With `has_exited`, its dirty maps tell.
     pub(super) fn note_crash(&mut self, node: &str, has_exited: bool) {
-        for volume in self.view.volumes.iter().map(|one| &one.volume) {
+        for volume in &self.view.volumes {
             let is_clean = |copy: &super::atlas::Copy| {
                 has_exited && maps::dirty_regions(&copy.table).is_ok_and(|regions| regions == 0)
             };
@@ -119,11 +119,11 @@ impl World {
 
     pub(super) fn strike_engine(&mut self, fault: &str, name: &str) -> bool {
         let (dir, volume) = (self.site.cluster.dir(), self.view.volume(name));
-        let engines = volume.map(|one| process::with_arguments(&dir, &["engine", &one.volume.id]));
+        let engines = volume.map(|one| process::with_arguments(&dir, &["engine", &one.id]));
         let Some(&pid) = engines.iter().flatten().next() else {
             return false;
         };
-        if let Some(id) = volume.map(|one| one.volume.id.clone()) {
+        if let Some(id) = volume.map(|one| one.id.clone()) {
             self.note_engine_kill(id);
         }
         self.note_fault();

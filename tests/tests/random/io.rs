@@ -14,7 +14,7 @@ use stor_tests::nbd::Failure;
 use stor_tests::wait;
 
 use super::model::{Content, Damage, Loss, SECTOR_BYTES, blocks_of, content_of};
-use super::site::{Answer, KEY, Site};
+use super::site::{Answer, KEY};
 use super::verdicts::{LOST, Outcome, WRONG_BYTE};
 use super::world::World;
 
@@ -108,7 +108,7 @@ impl World {
                 self.model.write(&id, &written, tag, !may_be_overtaken);
             }
             Some(Err(_)) => {
-                let volume = self.view.volume(name).map(|one| &one.volume);
+                let volume = self.view.volume(name);
                 let size = volume.map_or(u64::MAX, |one| one.growing_to_bytes.unwrap_or(one.size_bytes));
                 let end = sectors.end.min(size / SECTOR_BYTES as u64);
                 self.model.write(&id, &(sectors.start.min(end)..end), tag, false);
@@ -124,7 +124,7 @@ impl World {
             return Ok(Outcome::Refused);
         };
         let is_readable = |index| {
-            let block = self.model.get(&volume.volume.id).block(index);
+            let block = self.model.get(&volume.id).block(index);
             block.is_owed() && (block.damage == Damage::None || !self.has_unreliable_replica(name))
         };
         if volume.sector_size as usize != SECTOR_BYTES || !blocks_of(sectors).all(is_readable) {
@@ -256,8 +256,7 @@ impl World {
         if answer.outcome == Outcome::Done {
             return self.compare_export(&name, &content, backup.size_bytes, &[]);
         }
-        if self.damaged_packs.contains_key(&backup.volume_id) && Site::has_command("backup export --partial")?
-        {
+        if self.damaged_packs.contains_key(&backup.volume_id) {
             answer = self.export_backup(backup, " --partial")?;
             let block =
                 |range: &serde_json::Value, end| range[end].as_u64().unwrap_or_default() / BLOCK_BYTES;

@@ -110,13 +110,7 @@ impl World {
 
     /// Lets each volume lose its unflushed writes, unless a replica on none of `nodes` is sure to have them.
     pub(super) fn allow_cache_loss(&mut self, nodes: &[&str]) {
-        for volume in self
-            .view
-            .volumes
-            .iter()
-            .chain(&self.view.unmodelled)
-            .map(|one| &one.volume)
-        {
+        for volume in self.view.volumes.iter().chain(&self.view.unmodelled) {
             let is_modelled = self.model.knows(&volume.id);
             let is_damaged = is_modelled
                 && !self
@@ -143,7 +137,7 @@ impl World {
         if faults.any(|fault| fault.victim != node || fault.kind != Kind::FailedPool) || !self.observe()? {
             return Ok(false);
         }
-        let mut attachments = self.view.volumes.iter().flat_map(|one| &one.volume.attachments);
+        let mut attachments = self.view.volumes.iter().flat_map(|one| &one.attachments);
         if attachments.any(|one| one.node == node) {
             return Ok(false);
         }

@@ -30,6 +30,7 @@ mod shrink;
 mod site;
 mod sites;
 mod soak;
+mod undo;
 mod verdicts;
 mod world;
 

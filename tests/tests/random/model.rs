@@ -11,6 +11,7 @@ use stor_encryption::Cipher;
 use stor_tests::block;
 
 use super::protection::Protection;
+use super::undo::Destroyed;
 use super::verdicts::Risk;
 
 /// The test damages a block by changing this bit of this byte.
@@ -257,6 +258,7 @@ pub(super) struct Model {
     pub unlisted_backups: BTreeMap<String, bool>,
     /// The IDs of the snapshots that were deleted together with a volume, by its ID. They come back with it.
     pub deleted_with: BTreeMap<String, Vec<String>>,
+    pub destroyed: Destroyed,
 }
 
 impl Model {

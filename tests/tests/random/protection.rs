@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::ensure;
 use serde_json::Value;
-use stor_api::objects::{KEEP_DELETED_PROPERTY, Schedule, VolumeDetails};
+use stor_api::objects::{KEEP_DELETED_PROPERTY, Schedule, Volume};
 
 use super::site::is_at_rest;
 use super::verdicts::{Outcome, UNPROTECTED};
@@ -21,8 +21,7 @@ pub(super) struct Protection {
 }
 
 impl Protection {
-    fn of(details: &VolumeDetails) -> Self {
-        let volume = &details.volume;
+    fn of(volume: &Volume) -> Self {
         let is_replaced = |id| {
             volume
                 .replicas
@@ -35,7 +34,7 @@ impl Protection {
             .filter(|one| !one.leaving && !is_replaced(one.id));
         Self {
             replicas: staying.count(),
-            schedules: details.schedules.iter().cloned().collect(),
+            schedules: volume.schedules.iter().cloned().collect(),
             has_trash: volume.properties.contains_key(KEEP_DELETED_PROPERTY)
                 || volume.class.as_deref() == Some(CLASS_WITH_TRASH),
         }
@@ -71,7 +70,7 @@ impl World {
         }
         // To delete a schedule is to say so, even if it is paused.
         let is_plain = line.starts_with("schedule delete");
-        for volume in self.view.volumes.iter().map(|one| &one.volume) {
+        for volume in &self.view.volumes {
             if is_plain || warnings.name(&volume.name) {
                 self.model.protection.remove(&volume.id);
             }
@@ -90,13 +89,13 @@ impl World {
 
     /// Compares each volume that is at rest with what it had when it last was.
     pub(super) fn check_protection(&mut self) -> anyhow::Result<()> {
-        for details in self
+        for volume in self
             .view
             .volumes
             .iter()
             .filter(|one| is_at_rest(one) && !one.retired)
         {
-            let (volume, now) = (&details.volume, Protection::of(details));
+            let now = Protection::of(volume);
             if let Some(before) = self.model.protection.get(&volume.id) {
                 ensure!(
                     !self.lacks(&now, before)?,
@@ -114,7 +113,7 @@ impl World {
 
     /// Compares a volume that has just got its name with the one that had it before.
     pub(super) fn check_successor(&self, name: &str, warnings: &Warnings) -> anyhow::Result<()> {
-        let others = self.view.volumes.iter().filter(|one| one.volume.name != name);
+        let others = self.view.volumes.iter().filter(|one| one.name != name);
         let former: Vec<_> = others
             .filter(|one| one.former_names.iter().any(|old| old == name))
             .collect();

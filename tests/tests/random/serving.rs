@@ -114,8 +114,8 @@ impl World {
     }
 
     pub(super) fn listed(&self, name: &str) -> Option<&Volume> {
-        let all = self.view.unmodelled.iter().chain(&self.view.volumes);
-        all.map(|one| &one.volume).find(|one| one.name == name)
+        let mut all = self.view.unmodelled.iter().chain(&self.view.volumes);
+        all.find(|one| one.name == name)
     }
 
     /// Whether the test has left alone a replica that is in sync.

@@ -8,7 +8,7 @@ use std::{fs, thread};
 use anyhow::ensure;
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{
-    Check, ChecksumState, NodeDetails, ReplicaState, Schedule, ScrubState, Severity, SnapshotCopy,
+    Check, ChecksumState, Node, ReplicaState, Schedule, ScrubState, Severity, SnapshotCopy,
     SnapshotCopyState, SnapshotState,
 };
 use stor_tests::cluster::{CLIENT, POOL, STORAGE};
@@ -19,7 +19,7 @@ use super::disks::EXTRA_POOL;
 use super::io::EXPORTED;
 use super::model::{Block, Damage, Model};
 use super::site::{Site, is_at_rest};
-use super::verdicts::{FALSE_HEALTH, LOST, Outcome, Risk, UNSETTLED};
+use super::verdicts::{FALSE_HEALTH, FINAL, LOST, Outcome, Risk, UNSETTLED};
 use super::world::World;
 
 /// The advice of `status` that the test follows at once.
@@ -45,16 +45,9 @@ impl World {
         self.until(UNSETTLED, Self::lift_restrictions)?;
         self.detach_failed_devices()?;
         self.until(UNSETTLED, Self::unfinished_jobs)?;
-        for (number, one) in self.view.trash.clone().iter().enumerate() {
-            let step = format!("volume undelete {} --as undeleted{number}", one.volume.id);
-            // The others may be partly purged.
-            if self.model.kept.contains_key(&one.volume.id) {
-                self.insist(&step)?;
-            } else {
-                self.step(&step)?;
-            }
-        }
+        self.undelete_everything()?;
         self.read_everything()?;
+        self.read_overwritten()?;
         self.give_up_what_is_not_owed()?;
         self.until(UNSETTLED, |world| Ok(world.passing_state()))?;
         for name in self.volume_names() {
@@ -158,7 +151,7 @@ impl World {
     }
 
     fn lower_minimums(&mut self) -> anyhow::Result<()> {
-        for volume in self.view.volumes.clone().into_iter().map(|one| one.volume) {
+        for volume in self.view.volumes.clone() {
             let working = volume
                 .replicas
                 .iter()
@@ -190,12 +183,12 @@ impl World {
     /// The volumes that can be used.
     fn volume_names(&self) -> Vec<String> {
         let usable = self.view.volumes.iter().filter(|one| !one.retired);
-        usable.map(|one| one.volume.name.clone()).collect()
+        usable.map(|one| one.name.clone()).collect()
     }
 
     /// Takes back what keeps replicas off nodes, and ends the schedules.
     fn lift_restrictions(&mut self) -> anyhow::Result<Pending> {
-        let nodes = self.site.get::<Vec<NodeDetails>>("node list")?;
+        let nodes = self.site.get::<Vec<Node>>("node list")?;
         let (Some(nodes), Some(schedules)) = (nodes, self.site.get::<Vec<Schedule>>("schedule list")?) else {
             return Ok(Some("the controllers do not answer".to_owned()));
         };
@@ -219,12 +212,7 @@ impl World {
 
     /// A device that has lost acknowledged writes fails, and its user must attach the volume again.
     fn detach_failed_devices(&mut self) -> anyhow::Result<()> {
-        let all = self
-            .view
-            .volumes
-            .iter()
-            .chain(&self.view.unmodelled)
-            .map(|one| &one.volume);
+        let all = self.view.volumes.iter().chain(&self.view.unmodelled);
         let failed: Vec<_> = all
             .filter(|one| self.may_have_lost_writes(&one.id))
             .cloned()
@@ -292,13 +280,36 @@ impl World {
             .try_for_each(|backup| self.check_backup(backup))
     }
 
+    /// Returns to the content that was overwritten last, and reads it.
+    fn read_overwritten(&mut self) -> anyhow::Result<()> {
+        let Some(name) = self
+            .last_overwritten()
+            .and_then(|name| Some(name.split_once('@')?.0.to_owned()))
+        else {
+            return Ok(());
+        };
+        self.detach_everywhere(&name, "")?;
+        self.insist(&format!("volume set {name} --no-protect"))?;
+        self.until(FINAL, |world| {
+            let Some(content) = world
+                .last_overwritten()
+                .filter(|one| one.starts_with(&format!("{name}@")))
+            else {
+                return Ok(None);
+            };
+            let is_done = world.step(&format!("snapshot rollback {content}"))? == Outcome::Done;
+            Ok((!is_done).then(|| format!("the rollback to {content} does not succeed")))
+        })?;
+        self.read_volume(&name)
+    }
+
     fn read_volume(&mut self, name: &str) -> anyhow::Result<()> {
         self.until(LOST, |world| {
             // An unfinished import is deleted.
             let Some(volume) = world.view.volume(name).filter(|one| !one.retired) else {
                 return Ok(None);
             };
-            if volume.volume.attachments.is_empty() {
+            if volume.attachments.is_empty() {
                 world.step(&format!(
                     "volume attach {name} --node {CLIENT} --transport {{transport}}"
                 ))?;
@@ -309,18 +320,11 @@ impl World {
 
     /// Overwrites or deletes what the test has destroyed, as the manual says.
     fn give_up_what_is_not_owed(&mut self) -> anyhow::Result<()> {
-        for details in self.view.volumes.clone().iter().filter(|one| !one.retired) {
-            let indices = self
-                .model
-                .get(&details.volume.id)
-                .indices(|block| !block.is_owed());
+        for volume in self.view.volumes.clone().iter().filter(|one| !one.retired) {
+            let indices = self.model.get(&volume.id).indices(|block| !block.is_owed());
             for near in indices.chunk_by(|one, next| next - one < 1024) {
                 let (first, last) = (near[0], near[near.len() - 1]);
-                self.insist(&format!(
-                    "write {} {first} {}",
-                    details.volume.name,
-                    last + 1 - first
-                ))?;
+                self.insist(&format!("write {} {first} {}", volume.name, last + 1 - first))?;
             }
         }
         for one in self.view.snapshots.clone() {
@@ -339,13 +343,12 @@ impl World {
                 ))?;
             }
         }
-        Ok(())
+        self.empty_backup_trash("purge")
     }
 
     fn passing_state(&self) -> Pending {
         let volume = self.view.volumes.iter().find(|one| {
             let is_scrubbing = one
-                .volume
                 .scrub
                 .as_ref()
                 .is_some_and(|scrub| scrub.state == ScrubState::Running);
@@ -417,16 +420,16 @@ impl World {
     }
 
     fn delete_everything(&mut self) -> anyhow::Result<()> {
-        for details in self.view.volumes.clone() {
-            let name = &details.volume.name;
+        for volume in self.view.volumes.clone() {
+            let name = &volume.name;
             self.detach_everywhere(name, "")?;
-            if details.protected {
+            if volume.protected {
                 self.insist(&format!("volume set {name} --no-protect"))?;
             }
             self.insist(&format!("volume delete {name} --snapshots --ignore-not-found"))?;
         }
         self.until(UNSETTLED, |world| {
-            let ids: Vec<_> = world.view.trash.iter().map(|one| one.volume.id.clone()).collect();
+            let ids: Vec<_> = world.view.trash.iter().map(|one| one.id.clone()).collect();
             for id in &ids {
                 world.step(&format!("volume purge {id}"))?;
             }
@@ -438,7 +441,7 @@ impl World {
                 one.volume, one.name
             ))?;
         }
-        Ok(())
+        self.empty_backup_trash("purge")
     }
 
     fn leftover(&mut self) -> anyhow::Result<Pending> {
@@ -449,7 +452,7 @@ impl World {
         pools
             .chain([self.site.remote.dir().to_owned()])
             .for_each(|dir| list_files(&dir, &mut files));
-        let ids = self.view.unmodelled.iter().map(|one| one.volume.id.as_str());
+        let ids = self.view.unmodelled.iter().map(|one| one.id.as_str());
         // The name of a thin volume has the ID without its hyphens.
         let may_stay = ids.chain(["stor-pool.json", "stor-repository.json", "index.json"]);
         let may_stay: Vec<_> = may_stay.map(|name| name.replace('-', "")).collect();

@@ -13,11 +13,9 @@ use anyhow::{Context as _, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use stor_api::client::{Client, Error};
-use stor_api::objects::{
-    Backup, ReplicaState, Snapshot, SnapshotCopy, SnapshotState, VolumeDetails, VolumeState,
-};
+use stor_api::objects::{Backup, ReplicaState, Snapshot, SnapshotCopy, SnapshotState, Volume, VolumeState};
 use stor_encryption::{Cipher, DataKey, Passphrase};
-use stor_tests::cluster::{self, CLIENT, Cluster, POOL, STORAGE, Setup};
+use stor_tests::cluster::{CLIENT, Cluster, POOL, STORAGE, Setup};
 use stor_tests::wait;
 
 use super::disks::{self, DISK_BYTES, LARGE_DISK_BYTES, MappedDisk};
@@ -44,7 +42,7 @@ pub(super) struct Site {
 }
 
 /// The cipher of a volume, if it is encrypted.
-pub(super) fn cipher_of(volume: &VolumeDetails) -> anyhow::Result<Option<Arc<Cipher>>> {
+pub(super) fn cipher_of(volume: &Volume) -> anyhow::Result<Option<Arc<Cipher>>> {
     let Some(wrapped) = &volume.wrapped_key else {
         return Ok(None);
     };
@@ -68,20 +66,20 @@ pub(super) struct Answer {
 /// The objects of a cluster.
 #[derive(Debug, Default)]
 pub(super) struct View {
-    pub volumes: Vec<VolumeDetails>,
+    pub volumes: Vec<Volume>,
     pub snapshots: Vec<Snapshot>,
     pub backups: Vec<Backup>,
     /// The volumes in the trash that have given up their names.
-    pub trash: Vec<VolumeDetails>,
+    pub trash: Vec<Volume>,
     /// The volumes of the writer and of the overload, which the model does not have.
-    pub unmodelled: Vec<VolumeDetails>,
+    pub unmodelled: Vec<Volume>,
     /// The backups come from this listing, and not from an earlier one.
     pub has_listed_backups: bool,
 }
 
 impl View {
-    pub(super) fn volume(&self, name: &str) -> Option<&VolumeDetails> {
-        self.volumes.iter().find(|one| one.volume.name == name)
+    pub(super) fn volume(&self, name: &str) -> Option<&Volume> {
+        self.volumes.iter().find(|one| one.name == name)
     }
 
     /// The snapshot that `VOLUME@NAME` names.
@@ -100,7 +98,7 @@ impl View {
         let mut replicas = self
             .volume(&snapshot.volume)
             .into_iter()
-            .flat_map(|one| &one.volume.replicas);
+            .flat_map(|one| &one.replicas);
         replicas.any(|one| one.node == copy.node && one.pool == copy.pool)
     }
 
@@ -112,7 +110,7 @@ impl View {
 
     /// The backups under this name, and those that its volume has under former names. The newest one is first.
     pub(super) fn backups_of(&self, volume: &str) -> impl Iterator<Item = &Backup> {
-        let id = self.volume(volume).map(|one| &one.volume.id);
+        let id = self.volume(volume).map(|one| &one.id);
         self.backups
             .iter()
             .rev()
@@ -121,20 +119,18 @@ impl View {
 
     /// The IDs of the volumes in the trash that had this name, or have this ID.
     pub(super) fn in_trash(&self, key: &str) -> Vec<String> {
-        let matches = |one: &&VolumeDetails| {
-            one.volume.id == key || one.deleted.as_ref().is_some_and(|deleted| deleted.name == key)
-        };
+        let matches =
+            |one: &&Volume| one.id == key || one.deleted.as_ref().is_some_and(|deleted| deleted.name == key);
         self.trash
             .iter()
             .filter(matches)
-            .map(|one| one.volume.id.clone())
+            .map(|one| one.id.clone())
             .collect()
     }
 }
 
 /// Whether the cluster has nothing to do for a volume's replicas.
-pub(super) fn is_at_rest(details: &VolumeDetails) -> bool {
-    let volume = &details.volume;
+pub(super) fn is_at_rest(volume: &Volume) -> bool {
     volume.state == VolumeState::Healthy
         && volume.growing_to_bytes.is_none()
         && volume
@@ -222,17 +218,6 @@ impl Site {
 
     pub(super) fn file(&self, name: &str) -> PathBuf {
         self.cluster.scratch().join(name)
-    }
-
-    /// Whether the release under test has a command.
-    pub(super) fn has_command(command: &str) -> anyhow::Result<bool> {
-        let mut help = Command::new(cluster::built("storctl")?);
-        Ok(help
-            .args(command.split(' '))
-            .arg("--help")
-            .output()?
-            .status
-            .success())
     }
 
     pub(super) fn storctl(&self, line: &str) -> anyhow::Result<Answer> {

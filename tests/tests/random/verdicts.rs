@@ -15,6 +15,7 @@ pub(super) const LEAK: &str = "6 (nothing leaks)";
 pub(super) const STALLED: &str = "7 (it keeps serving)";
 pub(super) const UNPROTECTED: &str = "8 (protection is kept)";
 pub(super) const CRASH: &str = "9 (nothing crashes)";
+pub(super) const FINAL: &str = "10 (what was destroyed can be brought back)";
 
 /// The invariant that an error violates, or `None` for an error of the test itself.
 pub(super) fn invariant(error: &anyhow::Error) -> Option<&'static str> {
@@ -29,6 +30,7 @@ pub(super) fn invariant(error: &anyhow::Error) -> Option<&'static str> {
         STALLED,
         UNPROTECTED,
         CRASH,
+        FINAL,
     ];
     all.into_iter().find(|invariant| text.contains(invariant))
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use stor_api::client::{Client, Filter};
-use stor_api::objects::{Backup, ChecksumState, Health, SnapshotState, VolumeDetails};
+use stor_api::objects::{Backup, ChecksumState, Health, SnapshotState, Volume};
 use stor_tests::cluster::{CLIENT, STORAGE};
 use stor_tests::wait;
 
@@ -279,6 +279,8 @@ impl World {
                     n,
                     self.view.backups_of(volume).map(|one| &one.name).collect(),
                 ),
+                _ if word == "{deleted}" => return self.last_deleted_backup(),
+                _ if word == "{overwritten}" => return self.last_overwritten(),
                 _ if word == "{transport}" => return Some(self.site.transport.clone()),
                 _ => return Some(word.replace("{dir}", &self.site.cluster.scratch().to_string_lossy())),
             };
@@ -306,22 +308,16 @@ impl World {
         let Some(mut snapshots) = self.site.ask(async |api| api.snapshots(&all).await) else {
             return Ok(false);
         };
-        let Some(mut volumes) = self.site.ask(async |api| api.volumes_with_details(&all).await) else {
+        let Some(mut volumes) = self.site.ask(async |api| api.volumes(&all).await) else {
             return Ok(false);
         };
-        // Earlier releases have no trash.
-        let mut trash: Vec<VolumeDetails> = Vec::new();
-        if self.steps.iter().any(|step| step.contains("keep-deleted")) {
-            let Some(listed) = self.site.ask(async |api| api.deleted_volumes(&all).await) else {
-                return Ok(false);
-            };
-            trash = listed;
-            trash.retain(|one| volumes.iter().all(|other| other.volume.id != one.volume.id));
-        }
-        let is_unmodelled =
-            |one: &mut VolumeDetails| [STEADY_VOLUME, BUSY_VOLUME].contains(&&*one.volume.name);
+        let Some(mut trash) = self.site.ask(async |api| api.deleted_volumes(&all).await) else {
+            return Ok(false);
+        };
+        trash.retain(|one| volumes.iter().all(|other| other.id != one.id));
+        let is_unmodelled = |one: &mut Volume| [STEADY_VOLUME, BUSY_VOLUME].contains(&&*one.name);
         let unmodelled = volumes.extract_if(.., is_unmodelled).collect();
-        snapshots.retain(|one| volumes.iter().any(|volume| volume.volume.name == one.volume));
+        snapshots.retain(|one| volumes.iter().any(|volume| volume.name == one.volume));
         snapshots.sort_by(|one, other| one.created.cmp(&other.created));
         let has_listed_backups = backups.is_some();
         let mut backups = backups.unwrap_or_else(|| self.view.backups.clone());
@@ -345,6 +341,7 @@ impl World {
             }
         }
         self.check_nothing_vanished(&before)?;
+        self.check_trash()?;
         if has_listed_backups {
             for (name, exists) in std::mem::take(&mut self.model.unlisted_backups) {
                 let is_listed = self.view.backup(&name).is_some();
@@ -359,28 +356,28 @@ impl World {
 
     fn adopt_new_objects(&mut self) -> anyhow::Result<()> {
         let (model, view) = (&mut self.model, &self.view);
-        for details in &view.volumes {
-            let (id, name) = (&details.volume.id, &details.volume.name);
+        for volume in &view.volumes {
+            let (id, name) = (&volume.id, &volume.name);
             if !model.knows(id) {
                 let requested = model.contents.remove(&Key::Requested(name.clone()));
                 *model.get_mut(id) = requested.unwrap_or_default().copy(self.is_degraded);
                 model.get_mut(id).follows = None;
             }
             if model.get(id).cipher.is_none() {
-                model.get_mut(id).cipher = cipher_of(details)?;
+                model.get_mut(id).cipher = cipher_of(volume)?;
             }
-            if details.volume.attachments.is_empty() {
+            if volume.attachments.is_empty() {
                 self.lost_caches.remove(id);
                 self.inherited_clients.remove(id);
                 if !self.is_degraded {
                     model.flush(id);
                 }
             }
-            if details.checksums.state != ChecksumState::On {
+            if volume.checksums.state != ChecksumState::On {
                 model.change(id, |content, _| content.open_gap(Risk::NoChecksums));
             }
         }
-        let volume_id = |name: &str| view.volume(name).map(|one| &one.volume.id);
+        let volume_id = |name: &str| view.volume(name).map(|one| &one.id);
         let snapshots = view.snapshots.iter().map(|one| {
             let is_taken = one.state != SnapshotState::Creating;
             (&one.id, volume_id(&one.volume), is_taken)
@@ -404,7 +401,7 @@ impl World {
         for id in view
             .volumes
             .iter()
-            .map(|one| &one.volume.id)
+            .map(|one| &one.id)
             .filter(|_| view.has_listed_backups)
         {
             let recent = model.follower_of(id);
@@ -420,7 +417,7 @@ impl World {
             .volumes
             .iter()
             .chain(&self.view.trash)
-            .map(|one| one.volume.id.clone());
+            .map(|one| one.id.clone());
         let snapshots = self
             .view
             .snapshots
@@ -437,7 +434,7 @@ impl World {
                 "{LOST}: {object} is gone, although nobody deleted it"
             );
         }
-        for volume in self.view.volumes.iter().map(|one| &one.volume) {
+        for volume in &self.view.volumes {
             for index in self
                 .model
                 .get(&volume.id)
@@ -457,7 +454,7 @@ impl World {
 
     /// The names of the snapshots and backups of a volume that have the volume's content of a block.
     pub(super) fn holders(&self, view: &View, volume: &str, index: u64) -> Vec<String> {
-        let Some(id) = view.volume(volume).map(|one| &one.volume.id) else {
+        let Some(id) = view.volume(volume).map(|one| &one.id) else {
             return Vec::new();
         };
         let has_block = |holder: &str| {
@@ -487,13 +484,7 @@ impl World {
             if status.is_none_or(|status| status.health != Health::Ok) || !self.observe()? {
                 return Ok(Ok(()));
             }
-            for (volume, is_deleted) in self
-                .view
-                .volumes
-                .clone()
-                .iter()
-                .map(|one| (&one.volume, one.retired))
-            {
+            for (volume, is_deleted) in self.view.volumes.clone().iter().map(|one| (one, one.retired)) {
                 let newest = self.view.backups_of(&volume.name).next().cloned();
                 if !is_deleted && self.model.get(&volume.id).has_met_loss() {
                     return Ok(Err(format!("{} has lost a block", volume.name)));

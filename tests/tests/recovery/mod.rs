@@ -130,7 +130,7 @@ fn full_pool() -> anyhow::Result<()> {
 #[test]
 fn deleted_pvc() -> anyhow::Result<()> {
     const NAME: &str = "kc1.pvc-00e58d19-145a-444a-ab28-6b4e221c1d8f";
-    const PROPERTIES: &str = "stor/keep-deleted=7d,kubernetes/namespace=shop,kubernetes/claim=orders";
+    const PROPERTIES: &str = "kubernetes/namespace=shop,kubernetes/claim=orders";
     cluster::with(|cluster| {
         cluster.storctl_line("tenant create kc1")?;
         cluster.storctl_line(&format!("volume create {NAME} 64Mi --tenant kc1"))?;

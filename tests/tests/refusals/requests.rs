@@ -2,6 +2,7 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
+use stor_api::calls;
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::http;
 use stor_tests::volume::{self, Volume};
@@ -395,7 +396,7 @@ fn unaligned_sizes_are_rounded_up(cluster: &Cluster) -> anyhow::Result<()> {
     let created = cluster.run(
         cluster
             .client()
-            .create_volume(&volume::spec("odd", (1 << 20) + 1)),
+            .send(calls::create_volume(&volume::spec("odd", (1 << 20) + 1))),
     )?;
     ensure!(
         created.size_bytes == (1 << 20) + 4096,
@@ -405,11 +406,11 @@ fn unaligned_sizes_are_rounded_up(cluster: &Cluster) -> anyhow::Result<()> {
     let again = cluster.run(
         cluster
             .client()
-            .create_volume(&volume::spec("odd", (1 << 20) + 1)),
+            .send(calls::create_volume(&volume::spec("odd", (1 << 20) + 1))),
     )?;
     ensure!(
         again.id == created.id,
         "the repeated request created a second volume"
     );
-    Ok(cluster.run(cluster.client().delete_volume("odd", false))?)
+    Ok(cluster.run(cluster.client().send(calls::delete_volume("odd", false)))?)
 }

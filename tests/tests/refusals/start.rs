@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use rustix::process::Signal;
+use stor_api::calls;
 use stor_api::objects::{ControllerRole, MemberRole, NodeState, PoolState};
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::volume::{self, Volume};
@@ -419,7 +420,11 @@ fn controller_with_corrupt_log_reports_it_and_exits() -> anyhow::Result<()> {
             "the error does not say how to recover: {output}"
         );
         // Two of the three controllers still form a quorum.
-        cluster.run(cluster.client().create_volume(&volume::spec("db1", 1 << 20)))?;
+        cluster.run(
+            cluster
+                .client()
+                .send(calls::create_volume(&volume::spec("db1", 1 << 20))),
+        )?;
         // c3 has acknowledged nothing since it stopped, so it is safe to restore the files that it had then.
         fs::write(&path, before)?;
         cluster.start_again(&["c3"])?;

@@ -25,8 +25,14 @@ fn diff_is_empty_only_if_the_volumes_follow_their_class() -> anyhow::Result<()> 
         )?;
         let text = "classes: [{name: gold, replicas: 2, keep_deleted: 1 week}]\n\
                     volumes: [{name: declared, size: 4Mi, class: gold}]";
-        // A script for an earlier release proceeds.
-        expect(cluster, "apply", text, 0, "replicas: 1 -> 2")?;
+        expect(cluster, "apply", text, 4, "--allow leaves-volumes-behind")?;
+        expect(
+            cluster,
+            "apply --allow leaves-volumes-behind",
+            text,
+            0,
+            "replicas: 1 -> 2",
+        )?;
         let replicas = |name| {
             anyhow::Ok(
                 json(cluster, &format!("volume describe {name}"))?["replicas"]
@@ -53,46 +59,31 @@ fn mistakes_and_omissions_are_named() -> anyhow::Result<()> {
              volume delete db --snapshots --yes
              webhook create w http://127.0.0.1:9/",
         )?;
+        // There is no terminal, as in a pipeline.
+        let refused_unless_allowed = |text: &str, consequence: &str, words: &str| {
+            expect(cluster, "apply", text, 4, words)?;
+            expect(cluster, &format!("apply --allow {consequence}"), text, 0, words)
+        };
         expect(
             cluster,
             "apply",
             "tenants: [{name: t, max_bandwidth: 200}]",
             4,
-            "check its unit",
+            "--allow interrupts-io",
         )?;
-        expect(
-            cluster,
-            "apply --allow none",
-            "classes: [{name: c, pool: typo}]",
-            4,
-            "typo",
-        )?;
-        expect(
-            cluster,
-            "apply",
-            "volumes: [{name: db, size: 4Mi}]",
-            0,
-            "has backups under this name",
-        )?;
-        // What release 0.3.0 accepted is a warning for a script.
-        expect(
-            cluster,
-            "apply",
+        expect(cluster, "apply", "classes: [{name: c, pool: typo}]", 4, "typo")?;
+        let volume = "volumes: [{name: db, size: 4Mi}]";
+        refused_unless_allowed(volume, "reduces-backups", "has backups under this name")?;
+        refused_unless_allowed(
             "tenants: [{name: t, max_bandwidth: 32Ki}]",
-            0,
-            "stalls its I/O",
+            "interrupts-io",
+            "its I/O",
         )?;
         run_all(
             cluster,
             "volume set db --property stor/keep-deleted=1d\nvolume delete db --yes",
         )?;
-        expect(
-            cluster,
-            "apply",
-            "volumes: [{name: db, size: 4Mi}]",
-            0,
-            "the trash has an earlier volume db",
-        )?;
+        refused_unless_allowed(volume, "reduces-backups", "the trash has an earlier volume db")?;
         let (_, _, notes) = cluster.storctl(&["dump"])?;
         ensure!(notes.contains("omitted webhooks"), "{notes}");
         run_all(cluster, "webhook delete w --yes")

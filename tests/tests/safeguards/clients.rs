@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use stor_api::objects::ConsequenceKind::{
     self, DeletesData, InterruptsIo, LeavesVolumesBehind, LowersRedundancy, ReducesBackups,
 };
-use stor_api::objects::PlanDetails;
+use stor_api::objects::Plan;
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::http;
@@ -116,8 +116,8 @@ const CHANGES: &[Change] = &[
         kind: ReducesBackups,
         rest: r#"PATCH classes/gold {"keep_deleted_seconds": 0}"#,
         storctl: "class set gold --keep-deleted off",
-        console: "class-set gold class=gold was.keep_deleted_seconds=7d keep_deleted_seconds=",
-        file: "classes: [{name: gold, replicas: 3}]",
+        console: "class-set gold class=gold was.keep_deleted_seconds=7d keep_deleted_seconds=0",
+        file: "classes: [{name: gold, replicas: 3, keep_deleted: 0}]",
     },
     Change {
         kind: ReducesBackups,
@@ -177,6 +177,12 @@ impl Console<'_> {
     }
 }
 
+/// The field that binds a form to the plan on its page.
+fn shown_in(page: &str) -> String {
+    let (_, rest) = page.split_once(r#"name="confirmed" value=""#).unwrap_or_default();
+    format!("confirmed={}", rest.split('"').next().unwrap_or_default())
+}
+
 /// Starts `storctl` at a terminal.
 fn terminal(cluster: &Cluster, line: &str) -> anyhow::Result<Child> {
     Ok(Command::new("script")
@@ -221,7 +227,7 @@ fn check(cluster: &Cluster, change: &Change, client: usize) -> anyhow::Result<()
         &format!("/api/v1/{path}?dry_run=true"),
         body,
     )?;
-    let plan: PlanDetails = serde_json::from_str(&response.body).context(response.body)?;
+    let plan: Plan = serde_json::from_str(&response.body).context(response.body)?;
     let [verdict] = plan.consequences.as_slice() else {
         anyhow::bail!("REST: {plan:?}");
     };
@@ -229,7 +235,7 @@ fn check(cluster: &Cluster, change: &Change, client: usize) -> anyhow::Result<()
     let (word, message) = (change.kind.word(), plain(&verdict.message));
 
     let line = change.storctl.trim_end_matches(" --yes");
-    let planned: PlanDetails = serde_json::from_value(json(cluster, &format!("{line} --dry-run"))?)?;
+    let planned: Plan = serde_json::from_value(json(cluster, &format!("{line} --dry-run"))?)?;
     ensure!(planned.consequences == plan.consequences, "storctl: {planned:?}");
     let (status, screen) = answer(terminal(cluster, line)?, "n")?;
     ensure!(
@@ -272,8 +278,8 @@ fn check(cluster: &Cluster, change: &Change, client: usize) -> anyhow::Result<()
             (status == 0 && output.contains(message), output)
         }
         _ => {
-            let confirmation = format!("confirm={confirmation}");
-            let (status, page) = Console(cluster).submit(action, &[fields, &[&confirmation]].concat())?;
+            let (typed, shown) = (format!("confirm={confirmation}"), shown_in(&page));
+            let (status, page) = Console(cluster).submit(action, &[fields, &[&typed, &shown]].concat())?;
             (status < 400, page)
         }
     };
@@ -297,7 +303,7 @@ fn every_client_gives_the_same_verdict() -> anyhow::Result<()> {
         ensure!(problems.is_empty(), "{}", problems.join("\n\n"));
 
         // Creating what exists is no risk, and no success either.
-        let planned = json(cluster, "snapshot create a@s --dry-run")?;
+        let planned = json(cluster, "snapshot create a@s --dry-run --if-exists keep")?;
         ensure!(
             planned["consequences"][0]["kind"] == "already-exists",
             "{planned}"
@@ -320,8 +326,7 @@ fn a_confirmation_holds_only_for_the_plan_that_was_shown() -> anyhow::Result<()>
         let submit = |fields: &[&str]| {
             let form = ["volume=a", "was.replicas=3", "confirm=a"];
             let (status, page) = console.submit("volume-replicas", &[&form, fields].concat())?;
-            let (_, rest) = page.split_once(r#"name="confirmed" value=""#).unwrap_or_default();
-            let confirmed = format!("confirmed={}", rest.split('"').next().unwrap_or_default());
+            let confirmed = shown_in(&page);
             anyhow::Ok((status, page, confirmed))
         };
         let (.., for_two) = submit(&["replicas=2", "intent=preview"])?;

@@ -30,7 +30,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ]),
     ("they need a second cluster", &[
         "mirrors_create", "mirrors_delete", "mirrors_demote", "mirrors_drill", "mirrors_promote", "mirrors_rejoin",
-        "mirror_groups_create", "mirror_groups_delete",
+        "mirror_groups_create", "mirror_groups_delete", "remotes_hand_over",
     ]),
     ("they need a login provider", &[
         "login_step", "oidc_set", "oidc_map", "oidc_delete", "sessions_open", "sessions_close", "sessions_delete",
@@ -39,7 +39,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("they need a kernel with a SCSI target", &["targets_create", "targets_set", "targets_move", "targets_delete"]),
     ("they need a fault, a thin pool or work that lasts", &[
         "volumes_adopt", "pools_replace", "pools_extend", "backups_cancel", "engines_rollback",
-        "snapshots_rollback_undo", "controllers_delete",
+        "snapshots_rollback_undo", "controllers_delete", "catalogue_resume_access",
     ]),
     ("only the LINSTOR API calls them", &["annotations_set", "annotations_delete"]),
 ];

@@ -4,6 +4,7 @@
 
 mod apply;
 mod clients;
+mod defaults;
 mod lost_leader;
 mod names;
 mod protection;

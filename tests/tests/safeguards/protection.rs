@@ -111,7 +111,8 @@ fn a_deletion_does_not_wait_for_a_lost_node() -> anyhow::Result<()> {
             cluster,
             "node lost s3 --yes --no-wait
              snapshot delete kept@s --yes
-             volume delete gone --snapshots --yes",
+             volume delete gone --snapshots --yes
+             volume purge gone --yes",
         )?;
         ensure!(json(cluster, "snapshot list")?["items"] == serde_json::json!([]));
         // A node that returns after all still has the snapshots.

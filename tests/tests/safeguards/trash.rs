@@ -13,7 +13,7 @@ fn a_deleted_volume_comes_back_with_its_snapshots() -> anyhow::Result<()> {
     cluster::with(|cluster| {
         run_all(
             cluster,
-            "class create gold --keep-deleted 7d
+            "class create gold --keep-deleted 7d --replicas 2
              tenant create t --volumes 2
              volume create db 4Mi --class gold --tenant t",
         )?;
@@ -55,7 +55,8 @@ fn only_a_volume_whose_time_has_ended_is_purged() -> anyhow::Result<()> {
         run_all(
             cluster,
             "class create brief --keep-deleted 1s
-             volume create plain 4Mi
+             class create scratch --keep-deleted off
+             volume create plain 4Mi --class scratch
              volume create short 4Mi --class brief
              volume create long 4Mi --class brief
              volume set long --property stor/keep-deleted=1h",

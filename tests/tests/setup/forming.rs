@@ -13,10 +13,12 @@ fn one_line_per_machine_forms_a_cluster_that_outlives_its_first_machine() -> any
     let [n1, n2, n3, n4, n5] = [1, 2, 3, 4, 5].map(|number| site.machine(number));
     let (n1, n2, n3, n4, n5) = (n1?, n2?, n3?, n4?, n5?);
     let line = n1.init("")?;
-    let token = line.rsplit(' ').next().context("no token")?;
+    let (token, command) = line
+        .trim_start_matches("echo ")
+        .split_once(" | ")
+        .context("no token")?;
     // The client joins while there is one controller, so it must learn the others.
-    let without_token = line.replace(&format!("--token {token}"), "--role client");
-    n5.expect(0, &format!("STOR_TOKEN={token} {without_token}"))?;
+    n5.expect(0, &format!("STOR_TOKEN={token} {command} --role client"))?;
     for machine in [&n2, &n3, &n4, &n2, &n4, &n5] {
         machine.expect(0, &line)?;
     }
@@ -51,6 +53,24 @@ fn one_line_per_machine_forms_a_cluster_that_outlives_its_first_machine() -> any
     ensure!(
         n4.configuration_files() == ["satellite.toml"] && !n4.read("etc/stor/satellite.toml").contains(token)
     );
+    // The token adds new machines, and does nothing else.
+    n4.fails(5, &format!("{line} --role controller"), "cannot add a controller")?;
+    let url = command.rsplit(' ').next().context("no URL")?;
+    for refused in [
+        "token create mine --role admin",
+        "volume list",
+        "node token n2",
+        "node set n2 --address 127.0.0.9",
+        "node set n2 --property zone=x",
+        "controller token n2",
+        "controller token n9",
+    ] {
+        n4.fails(
+            5,
+            &format!("STOR_TOKEN={token} storctl --url {url} {refused}"),
+            "permission denied",
+        )?;
+    }
     let status = n1.expect(0, "storctl status")?;
     ensure!(status.contains("HEALTH_OK"), "{status}");
 

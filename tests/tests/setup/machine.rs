@@ -141,7 +141,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Runs `storctl init` and returns the join line.
+    /// Runs `storctl init` and returns the join line, with the token on its standard input.
     pub(super) fn init(&self, options: &str) -> anyhow::Result<String> {
         let output = self.expect(0, &format!("storctl init {options}"))?;
         let lines = output.lines().map(str::trim);
@@ -149,7 +149,12 @@ impl Machine {
         let [line] = lines[..] else {
             anyhow::bail!("not exactly one join line: {output}");
         };
-        Ok(line.to_owned())
+        let token = output
+            .split_whitespace()
+            .find(|word| word.starts_with("storapi1-"))
+            .context("no token")?;
+        ensure!(!line.contains(token), "the token is an argument");
+        Ok(format!("echo {token} | {line}"))
     }
 
     /// One line with the given fields for each object that `command` lists, sorted.

@@ -41,10 +41,13 @@ fn other_clusters_and_bad_tokens_are_refused() -> anyhow::Result<()> {
     n3.fails(4, &format!("{line} --role storage"), "data_listen")?;
 
     let n4 = site.machine(4)?;
-    let (command, token) = line.split_once(" --token ").context("no token")?;
+    let (token, command) = line
+        .trim_start_matches("echo ")
+        .split_once(" | ")
+        .context("no token")?;
     n4.fails(2, command, "a token is required")?;
     n4.fails(2, &format!("{command} --token x{token}"), "invalid API token")?;
-    let other_token = other_line.rsplit(' ').next().context("no token")?;
+    let other_token = other_line.split(' ').nth(1).context("no token")?;
     n4.fails(
         6,
         &format!("{command} --token {other_token}"),

@@ -1,6 +1,7 @@
 //! Pools on btrfs. Snapshots share blocks as on XFS, and space usage is reported correctly.
 
 use anyhow::ensure;
+use stor_api::calls;
 use stor_api::objects::Snapshot;
 use stor_tests::cluster::{CLIENT, Cluster, POOL, Setup};
 use stor_tests::medium::Medium;
@@ -92,7 +93,7 @@ fn btrfs_snapshots_share_blocks_and_report_space_usage() -> anyhow::Result<()> {
         volume.detach(CLIENT)?;
         volume.check_replicas_identical()?;
 
-        cluster.run(cluster.client().delete_snapshot("db1", "first"))?;
+        cluster.run(cluster.client().send(calls::delete_snapshot("db1", "first")))?;
         wait_for_free_space(cluster, |free| free + overhead >= before)?;
         delete_all_and_check_no_leaks(cluster)?;
         under_load(cluster, 5)

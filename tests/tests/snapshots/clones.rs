@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
+use stor_api::calls;
 use stor_api::client::Filter;
 use stor_api::objects::{RestoreSpec, SnapshotState};
 use stor_tests::cluster::{CLIENT, Cluster, Setup};
@@ -113,6 +114,8 @@ fn clone_that_cannot_be_placed_is_rolled_back() -> anyhow::Result<()> {
     let setup = Setup::ONE_CONTROLLER.with_timeouts("failed-clone-retention=15");
     super::with_setup("clone_that_cannot_be_placed_is_rolled_back", setup, |cluster| {
         let _volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
+        // A clone inherits the tag of its source.
+        cluster.storctl_line("pool set sp01 --node s3 --tag for-db1")?;
         let request = ["volume", "create", "wide", "--from-volume=db1", "--replicas=5"];
         for mode in [&["--dry-run"][..], &[]] {
             let (status, _, stderr) = cluster.storctl(&[&request[..], mode].concat())?;
@@ -137,8 +140,8 @@ fn clone_that_cannot_be_placed_is_rolled_back() -> anyhow::Result<()> {
             ..RestoreSpec::default()
         };
         // Repeating the request creates only one clone.
-        cluster.run(cluster.client().clone_volume("db1", &spec))?;
-        cluster.run(cluster.client().clone_volume("db1", &spec))?;
+        cluster.run(cluster.client().send(calls::clone_volume("db1", &spec)))?;
+        cluster.run(cluster.client().send(calls::clone_volume("db1", &spec)))?;
         let (status, stdout, stderr) = cluster.storctl(&[
             "volume",
             "create",
@@ -147,6 +150,7 @@ fn clone_that_cannot_be_placed_is_rolled_back() -> anyhow::Result<()> {
             "db1",
             "--replicas",
             "2",
+            "--if-exists=keep",
         ])?;
         ensure!(status == 0, "{stdout}{stderr}");
         let (status, _, stderr) = cluster.storctl(&["volume", "create", "db1", "--from-volume", "db2"])?;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context as _, bail, ensure};
+use stor_api::calls;
 use stor_api::client::Filter;
 use stor_api::objects::{Counters, Snapshot, SnapshotSpec, SnapshotState, SnapshotsSpec};
 use stor_tests::cluster::{CLIENT, Cluster, STORAGE};
@@ -24,8 +25,9 @@ pub(crate) fn request_snapshots(cluster: &Cluster, volumes: &[&str], name: &str)
                 name: name.to_owned(),
             })
             .collect(),
+        freeze: false,
     };
-    cluster.run(cluster.client().create_snapshots(&spec))?;
+    cluster.run(cluster.client().send(calls::create_snapshots(&spec)))?;
     Ok(())
 }
 
@@ -117,8 +119,9 @@ pub(crate) fn compare_replicas(cluster: &Cluster, snapshot: &Snapshot) -> anyhow
 /// Deletes all snapshots and volumes, and checks that the pools are empty afterwards.
 pub(crate) fn delete_all_and_check_no_leaks(cluster: &Cluster) -> anyhow::Result<()> {
     let client = cluster.client();
+    empty_trash(cluster)?;
     for snapshot in cluster.run(client.snapshots(&Filter::default()))? {
-        cluster.run(client.delete_snapshot(&snapshot.volume, &snapshot.name))?;
+        cluster.run(client.send(calls::delete_snapshot(&snapshot.volume, &snapshot.name)))?;
     }
     wait::that(wait::LONG, "all snapshots are deleted", || {
         let remaining = cluster.run(client.snapshots(&Filter::default()))?;
@@ -134,8 +137,9 @@ pub(crate) fn delete_all_and_check_no_leaks(cluster: &Cluster) -> anyhow::Result
         snapshot_files(cluster)?
     );
     for volume in cluster.run(client.volumes(&Filter::default()))? {
-        cluster.run(client.delete_volume(&volume.name, false))?;
+        cluster.run(client.send(calls::delete_volume(&volume.name, false)))?;
     }
+    empty_trash(cluster)?;
     wait::that(wait::LONG, "all volumes are deleted", || {
         let remaining = cluster.run(client.volumes(&Filter::default()))?;
         let tombstones = cluster.run(client.tombstones(&Filter::default()))?;
@@ -193,7 +197,7 @@ pub(super) fn under_load(cluster: &Cluster, rounds: u64) -> anyhow::Result<()> {
         })?;
         quiesce_times.push(counters.held_last_us);
         if round % 8 == 0 {
-            cluster.run(cluster.client().delete_snapshot("db1", &name))?;
+            cluster.run(cluster.client().send(calls::delete_snapshot("db1", &name)))?;
         }
         writer.healthy()?;
     }
@@ -226,8 +230,14 @@ fn check_quiesce_metrics(cluster: &Cluster, counters: &Counters) -> anyhow::Resu
         ("longest", counters.held_longest_us),
     ];
     for (which, time) in quiesce_times {
-        let line = format!("stor_volume_held_{which}_microseconds{{volume=\"db1\"}} {time}\n");
-        ensure!(time > 0 && text.contains(&line), "no {line:?} in {text}");
+        let series = format!("stor_volume_held_{which}_seconds{{volume=\"db1\"}} ");
+        let value = text.lines().find_map(|line| line.strip_prefix(&series));
+        let seconds = value.map(str::parse::<f64>).transpose()?;
+        let expected = std::time::Duration::from_micros(time).as_secs_f64();
+        ensure!(
+            time > 0 && seconds.is_some_and(|seconds| (seconds - expected).abs() < 1e-7),
+            "no {series}{expected} in {text}"
+        );
     }
     Ok(())
 }
@@ -265,7 +275,7 @@ fn check_group_consistency(cluster: &Cluster, media: &[Medium; 2]) -> anyhow::Re
                         .context("the snapshot replica is empty")?
                         .try_into()?,
                 );
-                cluster.run(cluster.client().delete_snapshot(volume, name))?;
+                cluster.run(cluster.client().send(calls::delete_snapshot(volume, name)))?;
             }
             let [first, second] = values;
             ensure!(
@@ -383,4 +393,21 @@ fn group_snapshot_of_many_detached_volumes_succeeds() -> anyhow::Result<()> {
         ensure!(status == 0, "{stdout}{stderr}");
         delete_all_and_check_no_leaks(cluster)
     })
+}
+
+fn empty_trash(cluster: &Cluster) -> anyhow::Result<()> {
+    let listed: serde_json::Value =
+        serde_json::from_str(&cluster.storctl_line("volume list --deleted -o json")?)?;
+    for volume in listed
+        .get("items")
+        .and_then(serde_json::Value::as_array)
+        .into_iter()
+        .flatten()
+    {
+        cluster.storctl_line(&format!(
+            "volume purge {} --yes",
+            volume["id"].as_str().unwrap_or_default()
+        ))?;
+    }
+    Ok(())
 }

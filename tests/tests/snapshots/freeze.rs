@@ -85,10 +85,7 @@ impl<'a> Mounted<'a> {
     fn expect_failure(&self, reason: &str) -> anyhow::Result<()> {
         let found = wait::that(wait::LONG, "the snapshot has ended", || {
             Ok(
-                match self
-                    .cluster
-                    .run(self.cluster.client().snapshot_details(&self.name, "a"))
-                {
+                match self.cluster.run(self.cluster.client().snapshot(&self.name, "a")) {
                     Ok(found) if found.state != SnapshotState::Creating => Ok(found),
                     other => Err(format!("{other:?}")),
                 },
@@ -153,7 +150,7 @@ fn group_has_unsynced_data_and_skips_volumes_that_are_not_mounted() -> anyhow::R
         }
         cluster.storctl_line("snapshot create detached@plain")?;
         let refusal = cluster
-            .storctl_line("snapshot create detached@plain --freeze")
+            .storctl_line("snapshot create detached@plain --freeze --if-exists keep")
             .unwrap_err();
         ensure!(refusal.to_string().contains("without a freeze"), "{refusal}");
         Ok(())
@@ -180,7 +177,7 @@ fn schedule_freezes_a_mount_in_another_namespace() -> anyhow::Result<()> {
             one.name
         ))?;
         wait::until(wait::LONG, "a frozen snapshot exists", || {
-            let all = cluster.run(cluster.client().snapshots_with_details(&Filter::default()))?;
+            let all = cluster.run(cluster.client().snapshots(&Filter::default()))?;
             Ok(all.iter().any(|one| one.freeze == Some(SnapshotFreeze::Frozen)))
         })?;
         container.wait()?;

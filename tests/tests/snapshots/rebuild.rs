@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::{RestoreSpec, Snapshot, SnapshotCopyState};
 use stor_tests::cluster::{CLIENT, Cluster, Setup};
 use stor_tests::volume::{SIZE, Volume};
@@ -51,7 +52,7 @@ pub(super) fn restore_single_replica<'a>(
         replicas: Some(1),
         ..RestoreSpec::default()
     };
-    cluster.run(cluster.client().restore(source, name, &spec))?;
+    cluster.run(cluster.client().send(calls::restore(source, name, &spec)))?;
     let volume = Volume::of(cluster, new_name);
     volume.wait_in_sync()?;
     Ok(volume)

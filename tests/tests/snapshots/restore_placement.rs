@@ -32,6 +32,20 @@ pub(super) fn wait_for_moves(volume: &Volume<'_>) -> anyhow::Result<ApiVolume> {
     )
 }
 
+/// Creates the image without a placement rule, which its copies would inherit.
+fn gold_on_s1(cluster: &stor_tests::cluster::Cluster) -> anyhow::Result<History> {
+    for line in [
+        "node cordon s2",
+        "node cordon s3",
+        "volume create gold 16Mi --replicas 1",
+        "node uncordon s2",
+        "node uncordon s3",
+    ] {
+        cluster.storctl_line(line)?;
+    }
+    Volume::of(cluster, "gold").fill_and_detach(256)
+}
+
 fn check_content(volume: &Volume<'_>, history: &History) -> anyhow::Result<()> {
     volume.verify(&volume.attach_socket()?, &mut history.clone())?;
     volume.detach(CLIENT)
@@ -40,7 +54,7 @@ fn check_content(volume: &Volume<'_>, history: &History) -> anyhow::Result<()> {
 #[test]
 fn clones_of_one_image_spread_over_the_cluster() -> anyhow::Result<()> {
     super::with("clones_of_one_image_spread_over_the_cluster", |cluster| {
-        let history = Volume::create(cluster, "gold", 16 << 20, &["s1"])?.fill_and_detach(256)?;
+        let history = gold_on_s1(cluster)?;
         create_snapshot(cluster, "gold", "v1")?;
         let mut nodes = Vec::new();
         for name in ["vm1", "vm2", "vm3", "vm4", "vm5", "vm6"] {
@@ -73,8 +87,7 @@ fn restore_from_full_pool(reported: bool) -> anyhow::Result<()> {
         cluster.storctl_line(&format!("pool create small --node s1 --dir {}", small.display()))?;
         // Delete the other pool of s1, so that the data has to cross the network.
         cluster.storctl_line("pool delete sp01 --node s1 --yes")?;
-        cluster.storctl_line("volume create gold 16Mi --pool small --replicas 1")?;
-        let history = Volume::of(cluster, "gold").fill_and_detach(256)?;
+        let history = gold_on_s1(cluster)?;
         create_snapshot(cluster, "gold", "v1")?;
         let space = statvfs(&small)?;
         let filler = File::create(small.join("filler"))?;

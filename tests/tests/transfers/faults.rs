@@ -5,6 +5,7 @@ use std::process::{Child, Stdio};
 
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
+use stor_api::calls;
 use stor_api::client::{Error, Filter};
 use stor_api::objects::SnapshotState;
 use stor_tests::cluster::{self, CLIENT, Cluster, Setup};
@@ -92,7 +93,7 @@ fn interrupted_transfers_leave_nothing_behind() -> anyhow::Result<()> {
     let attach = volume::attachment_spec(CLIENT, "socket", true);
     ensure!(
         cluster
-            .run(cluster.client().attach("interrupted", &attach))
+            .run(cluster.client().send(calls::attach("interrupted", &attach)))
             .is_err()
     );
     kill_process(Pid::from_child(&import.0), Signal::INT)?;

@@ -1,6 +1,7 @@
 //! Who may import and export, and what the API refuses.
 
 use anyhow::ensure;
+use stor_api::calls;
 use stor_api::client::{Client, Error, Options};
 use stor_api::transfer::{ContentChecksum, ExportRequest, ImportRequest, ImportSummary, TransferState};
 use stor_tests::cluster::{self, Cluster};
@@ -63,10 +64,16 @@ fn tenants_transfer_only_their_own_data() -> anyhow::Result<()> {
         checksum.update(0, &data);
         let summary = ImportSummary::new(checksum.to_hex(), MIB);
         cluster.run(async {
-            a.start_export(&ExportRequest::new(EXPORT.into(), "db1".into(), Some("s".into())))
-                .await?;
-            let request = ImportRequest::new(IMPORT.into(), volume::spec("db3", MIB).into());
-            ensure!(a.start_import(&request).await? == a.start_import(&request).await?);
+            a.send(calls::start_export(&ExportRequest::new(
+                EXPORT.into(),
+                "db1".into(),
+                Some("s".into()),
+            )))
+            .await?;
+            let request = ImportRequest::new(IMPORT.into(), volume::spec("db3", MIB));
+            ensure!(
+                a.send(calls::start_import(&request)).await? == a.send(calls::start_import(&request)).await?
+            );
             ensure!(matches!(
                 b.read_chunk(EXPORT, 0, 4096).await,
                 Err(Error::NotFound { .. })
@@ -80,7 +87,7 @@ fn tenants_transfer_only_their_own_data() -> anyhow::Result<()> {
                 Err(Error::NotFound { .. })
             ));
             ensure!(matches!(
-                b.finish_import(IMPORT, &summary).await,
+                b.send(calls::finish_import(IMPORT, &summary)).await,
                 Err(Error::NotFound { .. })
             ));
             b.end_transfer(IMPORT).await?;
@@ -95,7 +102,7 @@ fn tenants_transfer_only_their_own_data() -> anyhow::Result<()> {
                 ));
             }
             a.write_chunk(IMPORT, 0, &data).await?;
-            a.finish_import(IMPORT, &summary).await?;
+            a.send(calls::finish_import(IMPORT, &summary)).await?;
             ensure!(matches!(
                 a.write_chunk(IMPORT, 4096, &data).await,
                 Err(Error::Conflict(_))

@@ -3,7 +3,7 @@
 #![allow(clippy::print_stdout)]
 
 mod canary;
-mod release;
+pub(crate) mod release;
 mod scripts;
 mod sites;
 

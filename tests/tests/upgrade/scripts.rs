@@ -1,4 +1,4 @@
-//! One script, run with the programs of a release and with this build.
+//! One script, run with the programs of the previous release and with this build.
 //!
 //! The interface lists have the names that a script may use. This compares what it gets back with `-o json`: the
 //! exit status, and the shape of standard output and standard error.
@@ -7,80 +7,57 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use stor_tests::cluster::{self, Cluster};
+use stor_tests::cluster::{self, Cluster, Setup};
+use stor_tests::wait;
 
 use super::release::programs;
 
-/// The first release that has a command, its exit status, and the command.
-const SCRIPT: &[(&str, i32, &str)] = &[
-    ("0.1.0", 0, "node list"),
-    ("0.1.0", 0, "pool list"),
-    ("0.1.0", 0, "class create gold --replicas 2"),
-    ("0.1.0", 0, "tenant create acme"),
-    ("0.1.0", 0, "token create ci --role viewer"),
-    ("0.1.0", 0, "volume create db1 4Mi --class gold --dry-run"),
-    ("0.1.0", 0, "volume create db1 4Mi --class gold"),
-    ("0.1.0", 4, "volume create db1 8Mi"),
-    ("0.1.0", 1, "volume create db2 4Mi --replicas 5"),
-    ("0.1.0", 2, "volume create db2 many"),
-    ("0.1.0", 2, "volume create --no-such-flag"),
-    ("0.1.0", 0, "volume set db1 --property app=shop"),
-    ("0.1.0", 0, "volume resize db1 8Mi"),
-    ("0.1.0", 0, "volume list"),
-    ("0.1.0", 3, "volume describe absent"),
-    ("0.1.0", 6, "volume list --url unix:SCRATCH/absent --timeout 1s"),
-    ("0.1.0", 0, "snapshot create db1@a"),
-    ("0.2.0", 0, "remote create r file://SCRATCH/remote"),
-    ("0.2.0", 0, "backup create db1@a --remote r"),
-    ("0.2.0", 0, "backup list --remote r"),
-    (
-        "0.2.0",
-        0,
-        "schedule create yearly --cron @yearly --keep 1 --volume db1",
-    ),
-    ("0.2.0", 0, "schedule delete yearly --yes"),
-    (
-        "0.2.0",
-        0,
-        "token create proxmox --role operator --network 192.0.2.0/24",
-    ),
+/// Each command with its exit status.
+const SCRIPT: &[(i32, &str)] = &[
+    (0, "node list"),
+    (0, "pool list"),
+    (0, "class create gold --replicas 2"),
+    (0, "tenant create acme"),
+    (0, "token create ci --role viewer"),
+    (0, "volume create db1 4Mi --class gold --dry-run"),
+    (0, "volume create db1 4Mi --class gold"),
+    (4, "volume create db1 8Mi"),
+    (1, "volume create db2 4Mi --replicas 5"),
+    (2, "volume create db2 many"),
+    (2, "volume create --no-such-flag"),
+    (0, "volume set db1 --property app=shop"),
+    (0, "volume resize db1 8Mi"),
+    (0, "volume list"),
+    (3, "volume describe absent"),
+    (6, "volume list --url unix:SCRATCH/absent --timeout 1s"),
+    (0, "snapshot create db1@a"),
+    (0, "remote create r file://SCRATCH/remote"),
+    (0, "backup create db1@a --remote r"),
+    (0, "backup list --remote r"),
+    (0, "schedule create yearly --cron @yearly --keep 1 --volume db1"),
+    (0, "schedule delete yearly --yes"),
+    (0, "token create proxmox --role operator --network 192.0.2.0/24"),
     // The first deletion has a warning, and the second fails.
-    ("0.3.0", 3, "backup delete db1@a db1@absent --remote r --yes"),
-    ("0.3.0", 0, "dump"),
-    ("0.3.0", 0, "volume delete absent --ignore-not-found --yes"),
-    ("0.1.0", 4, "volume delete db1 --yes"),
-    ("0.1.0", 0, "snapshot delete db1@a --yes"),
-    ("0.1.0", 2, "volume delete db1"),
-    ("0.1.0", 0, "volume delete db1 --yes"),
-    ("0.1.0", 0, "token delete ci --yes"),
+    (3, "backup delete db1@a db1@absent --remote r --yes"),
+    (0, "dump"),
+    (0, "volume delete absent --ignore-not-found --yes"),
+    (4, "volume delete db1 --yes"),
+    (0, "snapshot delete db1@a --yes"),
+    (2, "volume delete db1"),
+    (0, "volume delete db1 --yes"),
+    (0, "token delete ci --yes"),
 ];
 
 #[test]
-fn script_for_0_1_0_keeps_working() -> anyhow::Result<()> {
-    compare("0.1.0")
-}
-
-#[test]
-fn script_for_0_2_0_keeps_working() -> anyhow::Result<()> {
-    compare("0.2.0")
-}
-
-#[test]
-fn script_for_0_3_0_keeps_working() -> anyhow::Result<()> {
-    compare("0.3.0")
-}
-
-#[test]
-fn script_for_0_4_0_keeps_working() -> anyhow::Result<()> {
-    compare("0.4.0")
-}
-
-fn compare(version: &str) -> anyhow::Result<()> {
-    cluster::with_programs(&programs(version)?, |old| {
+fn script_for_the_previous_release_keeps_working() -> anyhow::Result<()> {
+    cluster::with_programs(Setup::ONE_CONTROLLER, &programs()?, |old| {
         cluster::with(|new| {
             old.wait_healthy()?;
             new.wait_healthy()?;
-            for &(_, status, line) in SCRIPT.iter().filter(|(since, ..)| *since <= version) {
+            wait::until(wait::LONG, "a pool has its ID", || {
+                Ok(run(new, "pool list", 0)?.concat().contains("\"id\""))
+            })?;
+            for &(status, line) in SCRIPT {
                 let (released, current) = (run(old, line, status)?, run(new, line, status)?);
                 check(&released, &current)
                     .with_context(|| format!("{line}\nreleased: {released:?}\ncurrent:  {current:?}"))?;
@@ -106,17 +83,7 @@ fn run(cluster: &Cluster, line: &str, expected: i32) -> anyhow::Result<[String; 
 
 fn check([old_out, old_err]: &[String; 2], [new_out, new_err]: &[String; 2]) -> anyhow::Result<()> {
     ensure!(old_out.is_empty() == new_out.is_empty(), "only one has a result");
-    // The releases print warnings as text before the document. This build must have them in it.
-    let is_text = |line: &&str| !line.starts_with('{');
-    let text_bytes = old_err
-        .split_inclusive('\n')
-        .take_while(is_text)
-        .map(str::len)
-        .sum();
-    let (text, document) = old_err.split_at(text_bytes);
-    let mut released = &shape("stdout", old_out)? | &shape("stderr", document)?;
-    released.extend((!text.is_empty()).then(|| "stderr.messages[]: string".to_owned()));
-
+    let released = &shape("stdout", old_out)? | &shape("stderr", old_err)?;
     let current = &shape("stdout", new_out)? | &shape("stderr", new_err)?;
     let missing = &released - &current;
     ensure!(missing.is_empty(), "this build lacks {missing:?}");

@@ -1,7 +1,7 @@
 //! Two sites of which only one is upgraded, and an upgrade in the middle of a switch.
 
 use anyhow::Context as _;
-use stor_tests::cluster::{self, Cluster};
+use stor_tests::cluster::{self, Cluster, Setup};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
@@ -45,8 +45,8 @@ fn follow(primary: &Cluster, standby: &Cluster, seed: u64) -> anyhow::Result<()>
 }
 
 #[test]
-fn group_moves_between_0_3_0_and_this_release() -> anyhow::Result<()> {
-    cluster::with_programs(&programs("0.3.0")?, |old| {
+fn group_moves_between_the_previous_release_and_this_one() -> anyhow::Result<()> {
+    cluster::with_programs(Setup::ONE_CONTROLLER, &programs()?, |old| {
         cluster::with(|new| {
             let remote = format!(
                 "remote create r file://{}",
@@ -63,8 +63,6 @@ fn group_moves_between_0_3_0_and_this_release() -> anyhow::Result<()> {
                 "schedule create shop --cron @yearly --keep 3 --remote r -l app=shop --group",
             )?;
             ok(old, "schedule run shop")?;
-            ok(new, "mirror create db1 --source db1")?;
-            new.wait_check("MIRROR_GROUP_DIFFERS")?;
             ok(new, "mirror create --group shop")?;
 
             for (seed, from, to) in [(1, &*old, &*new), (3, &*new, &*old)] {

@@ -19,6 +19,8 @@ volume set d --property stor/keep-deleted=1d
 volume delete d --yes
 snapshot create a@s
 backup create a@s --remote r
+backup create a@old --remote r
+backup delete a@old --remote r --yes
 schedule create n --cron @yearly --keep 1 --volume a
 webhook create w http://127.0.0.1:9/
 volume attach b --node k1 --transport socket";
@@ -28,6 +30,7 @@ const PLANNED: &str = "\
 apply -f {dir}/file.yaml
 rebalance
 cluster rename berlin
+controller resume-access
 node create s8 127.0.0.8
 node set s1 --property zone=a
 node cordon s1 s2
@@ -77,6 +80,8 @@ backup restore a@s --remote r --as c
 backup restore a@s --remote r --into a
 backup verify a@s --remote r
 backup delete a@s --remote r
+backup undelete a@old --remote r
+backup purge a@old --remote r
 schedule create m --cron @yearly --keep 1 --volume b
 schedule set n --keep 2
 schedule pause n
@@ -107,6 +112,7 @@ volume adopt a
 replica move b --from s1 --to s9
 engine rollback b
 backup cancel 0191d5b4-0000-7000-8000-000000000001
+remote hand-over r t
 mirror create m --remote r --source a
 mirror drill --group g
 mirror demote a

@@ -5,15 +5,18 @@
 
 pub mod saved;
 
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use stor_api::client::{Client, Options, default_url};
 use stor_input::text;
 use stor_pki::AccessToken;
 
 use crate::error::{Exit, Failure};
 use crate::global_options::ConnectionArgs;
+use crate::output::stderr;
 use saved::{Cluster, Contexts};
 
 /// Holds a token itself. It has no flag, because other users can read a command line.
@@ -52,7 +55,9 @@ impl Connection {
             .is_some()
         {
             let bytes = text::read_bytes(std::io::stdin())?;
-            Some(parse_token(&text::decode(&bytes), "standard input")?)
+            let text = text::decode(&bytes)
+                .map_err(|error| Failure::new(Exit::Usage, format!("cannot read standard input: {error}")))?;
+            Some(parse_token(&text, "standard input")?)
         } else if cluster.token_file.is_none() && args.context.is_none() {
             variable
                 .map(|token| parse_token(&token, TOKEN_VARIABLE))
@@ -116,6 +121,29 @@ impl Connection {
             None => Client::new(&options)?,
         })
     }
+}
+
+/// Reads a token from a line of standard input. A terminal is asked for it, and does not show it.
+pub fn read_token() -> Result<AccessToken, Failure> {
+    let stdin = std::io::stdin();
+    let terminal = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
+    if let Some(settings) = &terminal {
+        let mut silent = settings.clone();
+        silent.local_modes.remove(LocalModes::ECHO);
+        tcsetattr(&stdin, OptionalActions::Now, &silent).map_err(std::io::Error::from)?;
+        stderr::prompt("API token: ");
+    }
+    let mut line = String::new();
+    let read = stdin.read_line(&mut line);
+    if let Some(settings) = &terminal {
+        tcsetattr(&stdin, OptionalActions::Now, settings).map_err(std::io::Error::from)?;
+        stderr::prompt("\n");
+    }
+    if read? == 0 {
+        let title = "a token is required: enter it on standard input, or use --token-file or STOR_TOKEN";
+        return Err(Failure::new(Exit::Usage, title));
+    }
+    parse_token(&line, "standard input")
 }
 
 /// Parses a token that was read from `source`.

@@ -27,7 +27,7 @@ impl Output {
             .may_be_missing
             .as_deref()
             .filter(|_| failure.exit == Exit::NotFound)?;
-        // Every release names the missing object only in the title.
+        // The API names the missing object only in the title.
         let name = match (kind, failure.title.strip_suffix(" not found")?.split_once(' ')?) {
             ("oidc", ("OpenID", name)) => name,
             (_, (missing, name)) if missing == kind => name,

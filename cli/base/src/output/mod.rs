@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::Value;
-use stor_api::objects::{Page, PlanDetails, Tombstone};
+use stor_api::objects::{Page, Plan, Tombstone};
 use stor_host::lock;
 use stor_input::text::printable;
 
@@ -204,7 +204,7 @@ impl Output {
     }
 
     /// Prints the steps that are about to run, for table output only. Scripts get them with `--dry-run`.
-    pub fn announce(&self, plan: &PlanDetails) {
+    pub fn announce(&self, plan: &Plan) {
         if self.format == Format::Table {
             for step in preview_steps(&plan.steps) {
                 note(&format!("will {}", printable(&step)));
@@ -213,7 +213,7 @@ impl Output {
     }
 
     /// Prints the result of a dry run.
-    pub fn plan(&self, plan: &PlanDetails) -> Result<(), Failure> {
+    pub fn plan(&self, plan: &Plan) -> Result<(), Failure> {
         self.object(plan, |plan| {
             let steps: Vec<String> = plan
                 .steps
@@ -237,7 +237,7 @@ impl Output {
 
     /// Prints the result of a dry run that has one step.
     pub fn step(&self, step: String) -> Result<(), Failure> {
-        self.plan(&PlanDetails::new(vec![step], Vec::new()))
+        self.plan(&Plan::new(vec![step], Vec::new()))
     }
 
     /// Prints the outcome for an object that no longer exists or has no API response: `text` for table

@@ -1,6 +1,8 @@
 //! Human-readable tables and field lists: aligned, without borders, with states in colour. The text always
 //! contains colour escape codes; the output stream strips them if it is not a terminal.
 
+use std::borrow::Cow;
+
 use stor_input::text::printable;
 use tabled::builder::Builder;
 use tabled::settings::object::{Columns, Rows};
@@ -110,23 +112,10 @@ const MINOR_COLUMNS: [&str; 36] = [
     "SCHEDULE", "SCHEDULES", "SOURCE", "CLUSTER", "LOCATION", "TRANSPORTS", "BUILD",
 ];
 
-/// Wraps `text` at word boundaries. A word longer than `width` gets a line of its own.
-fn wrap(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for paragraph in text.lines() {
-        let mut line = String::new();
-        for word in paragraph.split_whitespace() {
-            if !line.is_empty() && line.chars().count() + 1 + word.chars().count() > width {
-                lines.push(std::mem::take(&mut line));
-            }
-            if !line.is_empty() {
-                line.push(' ');
-            }
-            line.push_str(word);
-        }
-        lines.push(line);
-    }
-    lines
+/// Wraps `text` at spaces. A word longer than `width` gets a line of its own.
+fn wrap(text: &str, width: usize) -> Vec<Cow<'_, str>> {
+    let options = textwrap::Options::new(width).break_words(false);
+    textwrap::wrap(text, options.word_splitter(textwrap::WordSplitter::NoHyphenation))
 }
 
 /// A table with a header row.

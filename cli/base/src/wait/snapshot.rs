@@ -1,7 +1,7 @@
 //! Waiting for snapshots.
 
 use stor_api::client::Error;
-use stor_api::objects::{Pool, Snapshot, SnapshotCopyState, SnapshotDetails, SnapshotState};
+use stor_api::objects::{Pool, Snapshot, SnapshotCopyState, SnapshotState};
 use stor_api::size;
 
 use crate::context::Context;
@@ -67,9 +67,9 @@ pub async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Result<(), 
 }
 
 /// Waits until a snapshot is ready.
-pub async fn wait_until_ready(context: &Context, name: &Name) -> Result<SnapshotDetails, Failure> {
+pub async fn wait_until_ready(context: &Context, name: &Name) -> Result<Snapshot, Failure> {
     wait::until(context, &format!("creation of snapshot {name}"), || async {
-        let snapshot = context.client.snapshot_details(&name.volume, &name.name).await?;
+        let snapshot = context.client.snapshot(&name.volume, &name.name).await?;
         match snapshot.state {
             SnapshotState::Creating => {
                 let (status, percent) = creation_progress(&snapshot);
@@ -77,8 +77,7 @@ pub async fn wait_until_ready(context: &Context, name: &Name) -> Result<Snapshot
             }
             SnapshotState::Ready => Ok(PollResult::Done(snapshot)),
             SnapshotState::Failed => {
-                Err(Failure::failed(format!("cannot create snapshot {name}"))
-                    .detail(snapshot.snapshot.reason))
+                Err(Failure::failed(format!("cannot create snapshot {name}")).detail(snapshot.reason))
             }
             SnapshotState::Deleting => Err(Failure::failed(format!("snapshot {name} is being deleted"))),
         }

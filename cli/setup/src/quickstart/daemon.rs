@@ -208,12 +208,8 @@ impl Daemon {
 
 /// Quotes `word` as a single shell argument.
 pub(super) fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
+    // Only a NUL fails, which no path or argument can contain.
+    shlex::try_quote(word).unwrap_or_default().into_owned()
 }
 
 #[cfg(test)]
@@ -222,11 +218,11 @@ mod tests {
 
     #[test]
     fn shell_arguments_are_quoted() {
-        assert_eq!(quoted("--dir=/a/b:1"), "--dir=/a/b:1");
+        assert_eq!(quoted("/a/b:1"), "/a/b:1");
         assert_eq!(quoted("a b"), "'a b'");
         assert_eq!(quoted("$(x)"), "'$(x)'");
         assert_eq!(quoted(""), "''");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
+        assert_eq!(quoted("it's"), "\"it's\"");
     }
 
     /// Builds a fake daemon from `tail -f`, which keeps running and has the cluster directory on its command

@@ -1,9 +1,9 @@
 //! Volumes of a quickstart: creates the demo volume of a new cluster, so that a device is available
 //! immediately, and lists the volumes for the welcome screen.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use stor_api::calls;
 use stor_api::client::Filter;
 use stor_api::name::TransportKind;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, NodeKind, Volume, VolumeSpec};
@@ -34,15 +34,9 @@ pub(crate) async fn spec(cluster: &Cluster, name: &str) -> Result<VolumeSpec, Fa
     Ok(VolumeSpec {
         name: name.to_owned(),
         size_bytes: SIZE,
-        class: None,
         replicas: Some(if storage > 1 { 2 } else { 1 }),
         pool: Some(POOL.to_owned()),
-        tags: Vec::new(),
-        spread: None,
-        together: None,
-        near: BTreeMap::new(),
-        min_in_sync: None,
-        tenant: None,
+        ..VolumeSpec::default()
     })
 }
 
@@ -59,7 +53,7 @@ pub(crate) async fn create_demo(cluster: &Cluster) {
 async fn try_demo(cluster: &Cluster) -> Result<(), Failure> {
     cluster
         .client()
-        .create_volume(&spec(cluster, DEMO).await?)
+        .send(calls::create_volume(&spec(cluster, DEMO).await?))
         .await?;
     wait_until_created(&cluster.context(OPERATION_TIMEOUT), DEMO).await?;
     let Err(failure) = attach(cluster, None).await else {
@@ -69,7 +63,7 @@ async fn try_demo(cluster: &Cluster) -> Result<(), Failure> {
     // socket is always available.
     note(&failure.render());
     note(&format!("serving volume {DEMO} on a socket instead"));
-    cluster.client().detach(DEMO, CLIENT, false).await?;
+    cluster.client().send(calls::detach(DEMO, CLIENT, false)).await?;
     wait_until_detached(&cluster.context(OPERATION_TIMEOUT), DEMO, CLIENT).await?;
     attach(cluster, Some(TransportKind::Socket.as_str())).await
 }
@@ -80,7 +74,10 @@ async fn attach(cluster: &Cluster, transport: Option<&str>) -> Result<(), Failur
         transport: transport.map(str::to_owned),
         ..AttachmentSpec::default()
     };
-    cluster.client().attach(DEMO, &attachment_spec).await?;
+    cluster
+        .client()
+        .send(calls::attach(DEMO, &attachment_spec))
+        .await?;
     wait_until_attached(&cluster.context(DEVICE_TIMEOUT), DEMO, CLIENT)
         .await
         .map(drop)

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use stor_api::calls;
 use stor_api::objects::{Controller, ControllerRole, JoinTokenSpec, MemberRole};
 use stor_host::atomic_file::OWNER_ONLY;
 use stor_input::address;
@@ -133,8 +134,15 @@ pub(super) async fn join(
         role: MemberRole::Controller,
         name: machine.controller_name.clone(),
     };
-    let token = retry::call(context, async || context.client.create_join_token(&spec).await).await?;
-    host::write(&host.path(TOKEN_FILE), &format!("{}\n", token.token), OWNER_ONLY)?;
+    let created = retry::call(context, async || {
+        context.client.send(calls::create_join_token(&spec)).await
+    });
+    match created.await {
+        Ok(token) => host::write(&host.path(TOKEN_FILE), &format!("{}\n", token.token), OWNER_ONLY)?,
+        // An interrupted join may have made it a voter, for which the role `join` gets no new token.
+        Err(refusal) if refusal.exit == Exit::Unauthorized && host.path(TOKEN_FILE).exists() => {}
+        Err(failure) => return Err(failure),
+    }
     resume_join(host, context, state, seeds).await
 }
 

@@ -6,17 +6,13 @@
 
 use std::time::{Duration, Instant};
 
-use stor_api::objects::{Controller, Node, NodeUpdate};
+use stor_api::calls;
+use stor_api::objects::{CANDIDATE_PROPERTY, Controller, Node, NodeChange};
 
 use super::retry;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::wait::PollResult;
-
-/// The number of controllers up to which a joining machine becomes one by default.
-pub(super) const DEFAULT_CONTROLLERS: usize = 3;
-
-const CANDIDATE_PROPERTY: &str = "stor/controller-candidate";
 
 /// How long a candidate waits for those ahead of it. Each normally takes a few seconds.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,9 +62,12 @@ pub(super) async fn leave(context: &Context, name: &str) -> Result<(), Failure> 
 }
 
 async fn set_property(context: &Context, name: &str, value: &str) -> Result<Node, Failure> {
-    let mut update = NodeUpdate::default();
+    let mut update = NodeChange::default();
     update
         .properties
         .insert(CANDIDATE_PROPERTY.to_owned(), value.to_owned());
-    retry::call(context, async || context.client.update_node(name, &update).await).await
+    retry::call(context, async || {
+        context.client.send(calls::update_node(name, &update)).await
+    })
+    .await
 }

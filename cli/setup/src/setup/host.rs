@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use stor_api::objects::PlanDetails;
+use stor_api::objects::Plan;
 use stor_host::atomic_file::Draft;
 use stor_input::address::PEER_PORT;
 
@@ -102,8 +102,8 @@ impl Host {
     }
 
     /// The steps of a dry run.
-    pub(super) fn plan(&self) -> PlanDetails {
-        PlanDetails::new(self.steps.take(), Vec::new())
+    pub(super) fn plan(&self) -> Plan {
+        Plan::new(self.steps.take(), Vec::new())
     }
 
     /// Creates a directory unless it exists.

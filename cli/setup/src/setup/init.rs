@@ -4,6 +4,7 @@ use std::os::unix::net::UnixStream;
 
 use serde::Serialize;
 use stor_api::LOCAL_SOCKET;
+use stor_api::calls;
 use stor_api::objects::{Controller, NewToken, TokenRole, TokenSpec};
 
 use super::host::{CONTROLLER_DIR, Host, POOL_DIR, SATELLITE_DIR};
@@ -20,7 +21,7 @@ use crate::error::Failure;
 use crate::global_options::Global;
 use crate::output::Output;
 
-/// Begins the name of the API token in a join line.
+/// Begins the name of the API token for a join line.
 const TOKEN_PREFIX: &str = "storctl-join-";
 
 #[derive(Debug, Serialize)]
@@ -76,13 +77,13 @@ pub async fn init(global: &Global, out: Output, args: &MachineArgs) -> Result<()
     node::register(host, context, machine, registration).await?;
     node::configure(host, state, machine, &peers)?;
     node::start(host, context, state, machine, registration).await?;
-    if !host.step("create an administrator's token for other machines, valid for 24 hours") {
+    if !host.step("create a token with which other machines can join, valid for 24 hours") {
         return context.out.plan(&host.plan());
     }
     let token = create_token(context).await?;
     let result = Initialized {
         machine,
-        join_command: join_command(&controllers, &token.token, machine.runtime),
+        join_command: join_command(&controllers, machine.runtime),
         token: &token.token,
         token_name: &token.name,
         expires_at: token.expires_at.as_deref().unwrap_or_default(),
@@ -118,20 +119,21 @@ async fn create_token(context: &Context) -> Result<NewToken, Failure> {
             .expires_at
             .and_then(|time| time.parse::<jiff::Timestamp>().ok());
         if token.name.starts_with(TOKEN_PREFIX) && expiry.is_some_and(|expiry| expiry < now) {
-            client.delete_token(&token.name).await?;
+            client.send(calls::delete_token(&token.name)).await?;
         }
     }
     let spec = TokenSpec {
         name: format!("{TOKEN_PREFIX}{:08x}", uuid::Uuid::new_v4().as_fields().0),
-        role: TokenRole::Admin,
+        role: TokenRole::Join,
         days: Some(1),
         tenant: None,
         nonce: stor_pki::nonce().ok(),
+        networks: Vec::new(),
     };
     retry::call(context, async || client.create_token(&spec).await).await
 }
 
-fn join_command(controllers: &[Controller], token: &str, runtime: Runtime) -> String {
+fn join_command(controllers: &[Controller], runtime: Runtime) -> String {
     let online = controllers.iter().filter(|one| one.online);
     let urls: Vec<String> = online
         .map(|one| format!("https://{}", stor_pki::host_and_port(&one.api_address)))
@@ -143,7 +145,7 @@ fn join_command(controllers: &[Controller], token: &str, runtime: Runtime) -> St
         Runtime::Systemd => String::new(),
         Runtime::Docker | Runtime::Podman => format!(" --runtime {runtime}"),
     };
-    format!("storctl join {quote}{urls}{quote} --token {token}{option}")
+    format!("storctl join {quote}{urls}{quote}{option}")
 }
 
 fn render(result: &Initialized<'_>) -> String {
@@ -153,12 +155,14 @@ fn render(result: &Initialized<'_>) -> String {
     format!(
         "{name} ({address}) is a {}.\n\n\
          To add a machine, run this on it as root:\n\n  {}\n\n\
-         The token is an administrator's secret: it gives full access to the cluster until {}.\n\
+         It asks for this token:\n\n  {}\n\n\
+         Keep the token secret. Until {}, it adds any machine, and one of the first three as a controller.\n\
          Revoke it earlier with `storctl token delete {}`. Repeat `storctl init` for a new one.\n\n\
          When all machines have joined, create a pool here, in a directory or on a disk (--device /dev/sdb):\n\n  \
          storctl pool create main --all-nodes --dir {POOL_DIR}\n",
         role.description(),
         result.join_command,
+        result.token,
         short_time(result.expires_at),
         result.token_name,
     )

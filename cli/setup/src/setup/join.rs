@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use clap::Args;
 use stor_api::client::Error;
-use stor_api::objects::Controller;
+use stor_api::objects::{Controller, DEFAULT_CONTROLLERS, Identity, TokenRole};
 
-use super::controller_queue::{self, DEFAULT_CONTROLLERS};
 use super::host::{CONTROLLER_DIR, Host, POOL_DIR};
 use super::machine::{Machine, MachineArgs, Role};
 use super::state::State;
 use super::units::Runtime;
-use super::{controller, node, retry};
-use crate::connection::{Connection, parse_token};
+use super::{controller, controller_queue, node, retry};
+use crate::connection::{Connection, parse_token, read_token};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
@@ -22,7 +21,7 @@ use crate::output::Output;
 /// Time limit for the first request. After it, a controller of this machine is started without an answer.
 const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-const NEW_LINE_HELP: &str = "run `storctl init` on a controller; it prints the command with a new token";
+const NEW_LINE_HELP: &str = "run `storctl init` on a controller; it prints the command and a new token";
 
 /// Arguments of `storctl join`.
 #[derive(Debug, Args)]
@@ -30,8 +29,8 @@ pub struct JoinArgs {
     /// API addresses of one or more controllers, separated by commas
     #[arg(value_name = "URL", required = true, value_delimiter = ',')]
     controllers: Vec<String>,
-    /// Administrator's API token, as printed by `storctl init`; it is not stored. Other users of the machine
-    /// can read arguments: to hide it, use --token-file or STOR_TOKEN instead
+    /// The token that `storctl init` has printed. Other users of the machine can read arguments, so prefer
+    /// standard input, --token-file or STOR_TOKEN [default: ask for it]
     #[arg(long)]
     token: Option<String>,
     /// Role of this machine; a controller is also a storage node, and a client is diskless [default:
@@ -110,11 +109,7 @@ fn connection(global: &Global, args: &JoinArgs) -> Result<Connection, Failure> {
     }
     connection.load_token_file()?;
     if connection.token.is_none() {
-        return Err(Failure::new(
-            Exit::Usage,
-            "a token is required: use --token, --token-file or STOR_TOKEN",
-        )
-        .help(NEW_LINE_HELP));
+        connection.token = Some(read_token().map_err(|failure| failure.help(NEW_LINE_HELP))?);
     }
     Ok(connection)
 }
@@ -151,13 +146,25 @@ async fn contact(host: &Host, context: &Context, args: &JoinArgs) -> Result<Vec<
         }
         _ => {}
     }
-    // Only an administrator may list tokens.
-    let verified = retry::call(context, async || context.client.tokens().await).await;
-    verified.map_err(|failure| match failure.exit {
+    let identity = retry::call(context, async || context.client.identity().await).await;
+    let Identity { role, .. } = identity.map_err(|failure| match failure.exit {
         Exit::Unauthorized => failure.help(NEW_LINE_HELP),
         _ => failure,
     })?;
-    retry::call(context, async || context.client.controllers().await).await
+    if !matches!(role, TokenRole::Join | TokenRole::Admin) {
+        let title = format!("a token with the role {} cannot add machines", role.word());
+        return Err(Failure::new(Exit::Unauthorized, title).help(NEW_LINE_HELP));
+    }
+    let members = retry::call(context, async || context.client.controllers().await).await?;
+    // The controllers would refuse this later, when the machine has been changed.
+    let is_new_controller = args.role == Some(Role::Controller) && state.controller.is_none();
+    if role == TokenRole::Join && is_new_controller && members.len() >= DEFAULT_CONTROLLERS {
+        let title = format!("this token cannot add a controller to a cluster that has {DEFAULT_CONTROLLERS}");
+        return Err(Failure::new(Exit::Unauthorized, title)
+            .detail("A controller gets the key of the cluster's CA.")
+            .help("use an administrator's token: `storctl token create NAME --role admin --days 1`"));
+    }
+    Ok(members)
 }
 
 /// The requested role, or else the role from an earlier setup, or else the default.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::{JoinTokenSpec, MemberRole, Node, NodeKind, NodeSpec, NodeState};
 use stor_host::atomic_file::OWNER_ONLY;
@@ -172,7 +173,10 @@ pub(super) async fn register(
         properties: BTreeMap::new(),
         tenant: None,
     };
-    let created = retry::call(context, async || context.client.create_node(&spec).await).await;
+    let created = retry::call(context, async || {
+        context.client.send(calls::create_node(&spec)).await
+    })
+    .await;
     created.map(drop).map_err(|failure| match failure.exit {
         Exit::Conflict => failure.help("give this machine another name with --name"),
         _ => failure,
@@ -219,7 +223,10 @@ pub(super) async fn start(
             role: MemberRole::Node,
             name: name.clone(),
         };
-        let token = retry::call(context, async || context.client.create_join_token(&spec).await).await?;
+        let token = retry::call(context, async || {
+            context.client.send(calls::create_join_token(&spec)).await
+        })
+        .await?;
         host::write(&token_file, &format!("{}\n", token.token), OWNER_ONLY)?;
     }
     // A running satellite would not notice a new token soon.

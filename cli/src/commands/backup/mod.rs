@@ -5,11 +5,11 @@ mod direct;
 mod job;
 mod render;
 mod restore;
+mod trash;
 
 use clap::{Args, Subcommand};
-use job::Follower;
 use stor_api::client::{BackupRef, Filter};
-use stor_api::objects::{BackupJob, BackupSpec};
+use stor_api::objects::{Backup, BackupJob, BackupSpec};
 use stor_api::{calls, size};
 
 use crate::commands::completion;
@@ -18,7 +18,6 @@ use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::existing::{Existing, IfExists, found};
-use crate::output::Done;
 use crate::snapshot_name::{self, Name};
 use crate::wait::through_outage;
 use crate::{parse, watch};
@@ -41,14 +40,12 @@ pub(crate) enum BackupVerb {
     Verify(OneBackup),
     /// Write a backup to a raw image file; needs no cluster
     Export(Box<direct::ExportArgs>),
-    /// Delete a backup; other backups are not affected
-    Delete {
-        /// Backups to delete
-        #[arg(required = true, value_name = "VOLUME@NAME", value_parser = backup_name)]
-        backups: Vec<Name>,
-        #[command(flatten)]
-        location: Location,
-    },
+    /// Move a backup to the trash; other backups are not affected
+    Delete(trash::Backups),
+    /// Take a backup out of the trash
+    Undelete(trash::Backups),
+    /// Remove a backup in the trash from its remote
+    Purge(trash::Backups),
     /// List the running and recent backup, restore, verify and delete jobs
     Jobs {
         /// Show only the job with this ID
@@ -139,6 +136,9 @@ pub(crate) struct ListArgs {
     /// Show only the backups of this tenant
     #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
     tenant: Option<String>,
+    /// List the deleted backups that can still be undeleted
+    #[arg(long, conflicts_with = "from")]
+    deleted: bool,
     /// Read `s3://BUCKET/PREFIX` or `file:///PATH` from this machine, without a cluster
     #[arg(long, value_name = "URL", conflicts_with_all = ["remote", watch::FLAG])]
     from: Option<String>,
@@ -163,7 +163,12 @@ pub(crate) async fn run(context: &Context, verb: BackupVerb) -> Result<(), Failu
                 tenant: args.tenant,
             };
             let empty = format!("no backups found in remote {remote}");
-            out.list(client.backups(&remote, &filter).await?, &empty, render::table)
+            let backups = if args.deleted {
+                client.deleted_backups(&remote, &filter).await?
+            } else {
+                client.backups(&remote, &filter).await?
+            };
+            out.list(backups, &empty, render::table)
         }
         BackupVerb::Describe(OneBackup { backup, location }) => {
             let remote = select_remote(context, location.remote.as_deref()).await?;
@@ -175,7 +180,9 @@ pub(crate) async fn run(context: &Context, verb: BackupVerb) -> Result<(), Failu
         BackupVerb::Restore(args) => restore::run(context, *args).await,
         BackupVerb::Verify(args) => verify(context, &args).await,
         BackupVerb::Export(_) => Err(Failure::failed("`backup export` does not use a cluster")),
-        BackupVerb::Delete { backups, location } => delete(context, &backups, &location).await,
+        BackupVerb::Delete(args) => trash::delete(context, &args, "delete", calls::delete_backup).await,
+        BackupVerb::Purge(args) => trash::delete(context, &args, "purge", calls::purge_backup).await,
+        BackupVerb::Undelete(args) => trash::undelete(context, &args).await,
         BackupVerb::Jobs { job: Some(id), .. } => {
             out.object(&client.backup_job(&id).await?, render::describe_job)
         }
@@ -224,7 +231,7 @@ async fn check_existing(
     context: &Context,
     remote: &str,
     args: &CreateArgs,
-) -> Result<Option<Existing>, Failure> {
+) -> Result<Option<(Existing, Backup)>, Failure> {
     let (client, name) = (&context.client, &args.backup);
     let owner = found(client.volume(&name.volume).await)?.map(|volume| volume.tenant);
     let mut reference = BackupRef::new(remote, &name.volume, &name.name);
@@ -233,7 +240,8 @@ async fn check_existing(
     match found(client.describe_backup(reference).await) {
         Ok(Some(backup)) if owner.is_none_or(|owner| owner == backup.tenant) => {
             let since = backup.error.is_none().then_some(&*backup.finished);
-            args.if_exists.check(&format!("backup {name}"), since).map(Some)
+            let existing = args.if_exists.of_copy().check(&format!("backup {name}"), since)?;
+            Ok(Some((existing, backup)))
         }
         Err(failure) if failure.exit != Exit::Conflict => Err(failure),
         Ok(_) | Err(_) => Ok(None),
@@ -243,7 +251,13 @@ async fn check_existing(
 async fn create(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
     let (client, name) = (&context.client, &args.backup);
     let remote = select_remote(context, args.remote.as_deref()).await?;
-    let existing = check_existing(context, &remote, args).await?;
+    let existing = match check_existing(context, &remote, args).await? {
+        // It is stored under a former name of the volume, so the API would refuse to repeat it.
+        Some((existing, backup)) if backup.volume != name.volume => {
+            return context.out.created(Some(existing), &backup, |_| String::new());
+        }
+        other => other.map(|(existing, _)| existing),
+    };
     if existing.is_none()
         && let Some(snapshot) = found(client.snapshot(&name.volume, &name.name).await)?
     {
@@ -282,49 +296,4 @@ async fn verify(context: &Context, OneBackup { backup, location }: &OneBackup) -
     context
         .out
         .object(&job, |_| format!("backup {backup} is intact\n"))
-}
-
-async fn delete(context: &Context, backups: &[Name], location: &Location) -> Result<(), Failure> {
-    let remote = select_remote(context, location.remote.as_deref()).await?;
-    // One question for all names: Ctrl-C no longer ends a prompt once `interruptible` has caught the signal.
-    if context.asks() {
-        for backup in backups {
-            let lookup = context.client.describe_backup(location.of(&remote, backup)).await;
-            if let Err(failure) = lookup.map_err(Failure::from)
-                && context.out.ignored(&failure).is_none()
-            {
-                return Err(failure);
-            }
-        }
-        let names: Vec<String> = backups.iter().map(Name::to_string).collect();
-        let question = format!(
-            "{} will be deleted from remote {remote}. This cannot be undone.",
-            names.join(", ")
-        );
-        let (names, options) = (names.join(" "), location.options(&remote));
-        context.confirm(&question, &format!("storctl backup delete {names} {options}"))?;
-    }
-    job::interruptible(async |follower| {
-        let one = async |context: &Context, backup: &Name| {
-            delete_one(context, follower, location.of(&remote, backup)).await
-        };
-        context.for_each(backups, one).await
-    })
-    .await
-}
-
-async fn delete_one(context: &Context, follower: &Follower, backup: BackupRef<'_>) -> Result<(), Failure> {
-    // If the response was lost, the job may have ended before the request is repeated.
-    let job: Option<BackupJob> = context.send(calls::delete_backup(backup).returning()).await?;
-    if let Some(job) = job {
-        if context.no_wait {
-            return print_started(context, &job, None);
-        }
-        follower.wait(context, job).await?;
-    }
-    let name = format!("{}@{}", backup.volume, backup.name);
-    context.out.done(
-        &Done::new("backup", &name, "deleted"),
-        &format!("backup {name} deleted"),
-    )
 }

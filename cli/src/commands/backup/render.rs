@@ -25,6 +25,7 @@ pub(super) fn table(backups: &[Backup]) -> Table {
         Column::right("DATA"),
         Column::right("UPLOADED"),
         Column::left("CREATED"),
+        Column::optional("PURGED AFTER"),
         Column::optional("SCHEDULE"),
         Column::optional("CLUSTER"),
         Column::optional("ERROR"),
@@ -44,6 +45,12 @@ pub(super) fn table(backups: &[Backup]) -> Table {
             known(size::format(backup.data_bytes)),
             known(size::format(backup.uploaded_bytes)),
             known(short_time(&backup.created)),
+            backup
+                .expires
+                .as_deref()
+                .map(short_time)
+                .unwrap_or_default()
+                .into(),
             or_empty(backup.schedule.as_ref()).into(),
             or_empty(shows_cluster.then_some(&backup.cluster_id)).into(),
             Cell::new(

@@ -60,7 +60,7 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
     };
     let OneBackup { backup, location } = &args.source;
     let remote = select_remote(context, location.remote.as_deref()).await?;
-    let existing = volume::check_existing(context, &name, args.if_exists).await?;
+    let existing = volume::check_existing(context, &name, args.if_exists.of_copy()).await?;
     let spec = RestoreSpec {
         name,
         size_bytes: args.size.map(|size| size.bytes),
@@ -71,6 +71,7 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
         spread: args.spread,
         together: args.together,
         min_in_sync: args.min_in_sync,
+        ..RestoreSpec::default()
     };
     let reference = location.of(&remote, backup);
     let job = context.send(calls::restore_backup(reference, &spec)).await?;

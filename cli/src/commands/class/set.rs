@@ -60,9 +60,10 @@ pub(crate) struct SetArgs {
     /// for the default
     #[arg(long, group = "change", value_name = "DURATION", value_parser = timeout)]
     request_timeout: Option<Timeout>,
-    /// Keep deleted volumes and their snapshots in the trash for this time, such as 7d; 0 deletes them at once
-    #[arg(long, group = "change", value_name = "DURATION", value_parser = stor_input::duration::keep_deleted)]
-    keep_deleted: Option<u64>,
+    /// Keep deleted volumes and their snapshots in the trash for this time, such as 7d; 0 deletes them at once; ''
+    /// for the default, which is 7d while their pools have room
+    #[arg(long, group = "change", value_name = "DURATION", value_parser = keep_deleted)]
+    keep_deleted: Option<KeepDeleted>,
     #[command(flatten)]
     ceiling: CeilingArgs,
 }
@@ -85,6 +86,18 @@ fn scrub_days(text: &str) -> Result<ScrubDays, String> {
     days.transpose().map(ScrubDays).map_err(|error| error.to_string())
 }
 
+/// The value of `--keep-deleted`. `None` selects the default trash.
+#[derive(Clone, Copy, Debug)]
+struct KeepDeleted(Option<u64>);
+
+fn keep_deleted(text: &str) -> Result<KeepDeleted, String> {
+    let seconds = (!text.trim().is_empty()).then(|| stor_input::duration::keep_deleted(text));
+    seconds
+        .transpose()
+        .map(KeepDeleted)
+        .map_err(|error| error.to_string())
+}
+
 /// Parses `text` unless it is empty, which clears the setting.
 fn or_empty(text: &str, parse: fn(&str) -> Result<String, String>) -> Result<String, String> {
     if text.trim().is_empty() {
@@ -97,27 +110,27 @@ fn or_empty(text: &str, parse: fn(&str) -> Result<String, String>) -> Result<Str
 impl SetArgs {
     fn change(&self) -> ClassChange {
         let tags = self.tag.iter().filter(|tag| !tag.is_empty()).cloned();
-        let mut change = ClassChange::default();
-        change.replicas = self.replicas;
-        change.pool.clone_from(&self.pool);
-        change.tags = (self.no_tags || !self.tag.is_empty()).then(|| tags.collect());
-        change.transport.clone_from(&self.transport);
-        change.spread.clone_from(&self.spread);
-        change.together.clone_from(&self.together);
-        change.scrub_days = self.scrub_days.map(|days| days.0);
-        change.sector_size = self.sector_size;
-        change.checksums = self.checksums;
-        change.locality = self.locality;
-        change.keep_deleted_seconds = self.keep_deleted;
-        change.silence_timeout_ms = self.silence_timeout.map(|timeout| timeout.0);
-        change.request_timeout_ms = self.request_timeout.map(|timeout| timeout.0);
-        change
+        ClassChange {
+            replicas: self.replicas,
+            pool: self.pool.clone(),
+            tags: (self.no_tags || !self.tag.is_empty()).then(|| tags.collect()),
+            transport: self.transport.clone(),
+            spread: self.spread.clone(),
+            together: self.together.clone(),
+            scrub_days: self.scrub_days.map(|days| days.0),
+            sector_size: self.sector_size,
+            checksums: self.checksums,
+            locality: self.locality,
+            keep_deleted_seconds: self.keep_deleted.map(|time| time.0),
+            silence_timeout_ms: self.silence_timeout.map(|timeout| timeout.0),
+            request_timeout_ms: self.request_timeout.map(|timeout| timeout.0),
+        }
     }
 }
 
 pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure> {
     let (name, change) = (&args.name, args.change());
-    let before = context.client.class_details(name).await?;
+    let before = context.client.class(name).await?;
     let ceiling = args.ceiling.applied_to(before.ceiling);
     let mut requests = Vec::new();
     if change != ClassChange::default() {

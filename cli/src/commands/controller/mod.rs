@@ -60,6 +60,8 @@ pub(crate) enum ControllerVerb {
     },
     /// Restore a backup as a new single-controller cluster on this machine, after all controllers are lost
     Restore(restore::RestoreArgs),
+    /// After a restore, let tokens, logins and initiators work without waiting for the storage nodes
+    ResumeAccess,
 }
 
 /// Runs a `storctl controller` subcommand.
@@ -72,6 +74,14 @@ pub(crate) async fn run(context: &Context, verb: ControllerVerb) -> Result<(), F
         ControllerVerb::Add(args) => add::add(context, args).await,
         ControllerVerb::Backup { file, local } => backup::backup(context, &file, local).await,
         ControllerVerb::Restore(args) => restore::restore(context, args).await,
+        ControllerVerb::ResumeAccess => {
+            context.send(calls::resume_access()).await?;
+            context.out.done(
+                &Done::new("cluster", "access", "resumed"),
+                "access resumed; check `storctl token list`, because what was revoked since the backup stays valid \
+                 until a node that knows of it reports",
+            )
+        }
         ControllerVerb::Fsck => fsck::run(context).await,
         ControllerVerb::RotateAuthority(args) => rotate_ca::rotate(context, &args).await,
         ControllerVerb::Token { name } => join_token::create(context, MemberRole::Controller, name).await,

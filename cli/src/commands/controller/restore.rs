@@ -15,6 +15,15 @@ use super::subprocess::{self, LocalController};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 
+const ACCESS: &str = "Tokens, logins and initiators work again when most storage nodes have reported what was revoked \
+    since the backup.\nIf they cannot, run `storctl controller resume-access` on this machine.";
+
+const NEW_CA: &str = "The cluster has a new CA, so every node must rejoin, and every token must be renewed with `storctl \
+    --ca-file FILE token renew`.\nThe nodes then know of no revocation: check `storctl token list`, and run `storctl \
+    controller resume-access` on this machine.";
+const OTHER_CA: &str = "this authority.pem is not the one from the time of the backup; unless the CA was rotated since, \
+    it is another cluster's, and no node will connect";
+
 /// Arguments of `controller restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
@@ -27,7 +36,7 @@ pub(crate) struct RestoreArgs {
     #[command(flatten)]
     local: LocalController,
     /// The authority.pem file from the directory of a lost controller. With it, the nodes trust the restored
-    /// cluster; without it, every node must rejoin
+    /// cluster; without it, every node must rejoin, and the secrets of remotes, targets and webhooks are lost
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     authority: Option<PathBuf>,
     /// Restore even if a cluster responds; you must then stop using that cluster
@@ -45,8 +54,14 @@ struct Restored<'a> {
 }
 
 pub(super) async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
-    let description = backup::check(&args.file)
+    let mut description = backup::check(&args.file)
         .map_err(|error| Failure::failed("cannot restore this backup").detail(error.to_string()))?;
+    let given = fingerprint(args.authority.as_deref());
+    if given == description.sealed_by {
+        description.sealed.clear();
+    } else if given.is_some() && description.sealed_by.is_some() {
+        context.out.remark(OTHER_CA);
+    }
     context.preview_steps(steps(&args, &description))?;
     if !args.force {
         check_no_cluster_responds(context, &description).await?;
@@ -68,12 +83,34 @@ pub(super) async fn restore(context: &Context, args: RestoreArgs) -> Result<(), 
             "controller {name} restored from the backup taken at {at}\nstart it:         stor-controller \
              run --dir {dir}\nadd controllers:  storctl controller add NAME   (on each machine, with an \
              empty directory)\ncheck progress:   storctl status   (volumes stay locked until every storage \
-             node has reported)\n",
+             node has reported)\n\n{access}\n{losses}",
+            access = if args.authority.is_some() { ACCESS } else { NEW_CA },
+            losses = losses(&description),
             name = args.name,
             at = description.at,
             dir = args.local.dir.display()
         )
     })
+}
+
+/// The fingerprint of the CA in a file. `stor-controller` reports an unusable file.
+fn fingerprint(authority: Option<&Path>) -> Option<String> {
+    let pem = std::fs::read_to_string(authority?).ok()?;
+    Some(
+        stor_pki::CertificateAuthority::from_pem(&pem)
+            .ok()?
+            .pin()
+            .to_string(),
+    )
+}
+
+/// The lines about the secrets that are not restored.
+fn losses(description: &Description) -> String {
+    if description.sealed.is_empty() {
+        return String::new();
+    }
+    let lines = description.sealed.join("\n  ");
+    format!("\nOnly the authority.pem from the time of the backup restores these:\n  {lines}\n")
 }
 
 fn steps(args: &RestoreArgs, description: &Description) -> Vec<String> {
@@ -97,15 +134,19 @@ fn steps(args: &RestoreArgs, description: &Description) -> Vec<String> {
         ),
         "lock all volumes until every storage node has reported".to_owned(),
     ]
+    .into_iter()
+    .chain(description.sealed.iter().map(|loss| format!("leave out {loss}")))
+    .collect()
 }
 
 fn confirmation_prompt(args: &RestoreArgs, description: &Description) -> String {
     format!(
         "A new cluster with the single controller {} will be created from the backup taken at {}. Never \
-         start the controllers {} with their old directories again.",
+         start the controllers {} with their old directories again.{}",
         args.name,
         description.at,
-        description.controllers.join(", ")
+        description.controllers.join(", "),
+        losses(description)
     )
 }
 

@@ -6,14 +6,9 @@ use stor_api::objects::ConsequenceKind;
 /// The value of `--allow`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct Allowed {
-    /// Accept these consequences, and refuse all others; repeatable [default: none; without a terminal, all but
-    /// lower replica or retention counts and a low bandwidth without a unit]
+    /// Accept these consequences, and refuse all others; repeatable [default: none]
     #[arg(long, value_name = "CONSEQUENCE", value_delimiter = ',', value_parser = words())]
     pub(super) allow: Vec<String>,
-    /// There is no terminal to ask at, and the flag is not given. This may be a script for an earlier release, so
-    /// the controller's consequences are only warnings.
-    #[arg(skip)]
-    pub(super) is_lenient: bool,
 }
 
 fn words() -> PossibleValuesParser {

@@ -91,7 +91,7 @@ pub(super) async fn undeclarable(context: &Context) -> Result<Vec<(&'static str,
     Ok(counts)
 }
 
-/// Takes what the caller may not read, and what an older controller does not have, for empty.
+/// Takes what the caller may not read, and an OpenID provider that is not set, for empty.
 fn visible<T: Default>(result: Result<T, Failure>) -> Result<T, Failure> {
     match result {
         Err(failure)

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use serde_json::Value;
-use stor_api::objects::{ConsequenceKind, PlanDetails, SCHEDULE_PROPERTY};
+use stor_api::objects::{self, ConsequenceKind, SCHEDULE_PROPERTY};
 use stor_input::settings::{Kind, PLACEMENT};
 use stor_input::text::printable;
 
@@ -40,7 +40,7 @@ pub(super) fn refuse_any(refusals: &[String]) -> Result<(), Failure> {
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The accepted consequences and the notes.
-    pub(super) plan: PlanDetails,
+    pub(super) plan: objects::Plan,
     /// The positions of the changes that are complete.
     pub(super) done: BTreeSet<usize>,
 }
@@ -52,7 +52,7 @@ impl Progress {
         context: &Context,
         allowed: &Allowed,
         place: (&Object, &str),
-        plan: &PlanDetails,
+        plan: &objects::Plan,
     ) -> Vec<String> {
         let (object, field) = place;
         let mut refusals = Vec::new();
@@ -62,7 +62,7 @@ impl Progress {
             .collect::<Vec<_>>()
         {
             let line = object.error(field, &printable(&risk.message));
-            if allowed.is_lenient || allowed.accepts(risk.kind) {
+            if allowed.accepts(risk.kind) {
                 self.plan.consequences.push(risk.clone());
                 context.out.warn(&line);
             } else {
@@ -132,7 +132,7 @@ pub(super) async fn prepare(
                     body.extend(rules.map(|field| (field.to_owned(), after.get(field).clone())));
                 }
             }
-            let failure = match context.client.send(request.call().plan()).await {
+            let failure = match context.client.send(request.call().dry_run()).await {
                 Ok(mut planned) => {
                     planned.consequences.retain(|one| {
                         let follows = |name: &String| {
@@ -237,7 +237,7 @@ pub(super) async fn run(
                 }
                 let sent = async {
                     if request.is_unplanned {
-                        let planned = context.client.send(request.call().plan()).await?;
+                        let planned = context.client.send(request.call().dry_run()).await?;
                         let refusals =
                             progress.review(context, allowed, (change.wanted, request.field), &planned);
                         if !refusals.is_empty() {

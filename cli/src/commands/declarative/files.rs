@@ -96,7 +96,7 @@ impl Loader {
         if self.bytes > MAX_TOTAL_SIZE {
             return Err(io::Error::other("the files are larger than 16 MiB together"));
         }
-        match yaml::parse(&text::decode(bytes)) {
+        match yaml::parse(&text::decode(bytes)?) {
             Ok(documents) => {
                 for document in &documents {
                     self.document(document);

@@ -114,20 +114,13 @@ pub(crate) async fn diff(context: &Context, args: &Files) -> Result<(), Failure>
 }
 
 pub(crate) async fn apply(context: &Context, args: &ApplyArgs) -> Result<(), Failure> {
-    let allowed = &Allowed {
-        is_lenient: args.allowed.allow.is_empty() && !output::is_interactive(),
-        ..args.allowed.clone()
-    };
+    let allowed = &args.allowed;
     let wanted = files::load(&args.files.file)?;
     let current = cluster::read(context).await?;
     // The controller names the consequences first. The values alone show those that it cannot plan yet.
     let by_values = Plan::new(&wanted, &current, allowed).refusals;
-    if allowed.is_lenient {
-        execute::refuse_any(&by_values)?;
-    }
     let everything = Allowed {
         allow: vec!["all".to_owned()],
-        ..allowed.clone()
     };
     let (plan, mut progress) = (Plan::new(&wanted, &current, &everything), Progress::default());
     let requests = execute::prepare(context, &plan, allowed, &mut progress).await?;

@@ -137,12 +137,9 @@ impl Change<'_> {
             }
         }
         let pool = wanted.text("pool");
-        // A script may create the pool afterwards. It gets the controller's note.
         if wanted.kind == Kind::Class
             && self.has("pool")
-            && !(pool.is_empty()
-                || allowed.is_lenient
-                || all(result, Kind::Pool).any(|one| one.text("name") == pool))
+            && !(pool.is_empty() || all(result, Kind::Pool).any(|one| one.text("name") == pool))
         {
             refuse(
                 "pool",
@@ -154,9 +151,7 @@ impl Change<'_> {
             .filter(|name| self.has(name))
         {
             let (bytes, kind) = (wanted.number(name), ConsequenceKind::InterruptsIo);
-            // A script that means whole KiB has not forgotten the unit.
-            let is_meant = allowed.accepts(kind) || allowed.is_lenient && bytes.is_multiple_of(1024);
-            if (1..MIN_PLAUSIBLE_BANDWIDTH).contains(&bytes) && !is_meant {
+            if (1..MIN_PLAUSIBLE_BANDWIDTH).contains(&bytes) && !allowed.accepts(kind) {
                 let remedy = Allowed::remedy(kind);
                 refuse(
                     name,

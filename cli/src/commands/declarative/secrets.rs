@@ -33,7 +33,7 @@ pub(super) fn of(change: &Change<'_>) -> Result<Map<String, Value>, String> {
                 Passphrase::new(&bytes).and_then(|passphrase| DataKey::generate()?.wrap(&passphrase));
             ("wrapped_key", wrapped.map_err(|error| error.to_string()))
         } else {
-            let passphrase = credentials::passphrase(&text::decode(&bytes)).map(str::to_owned);
+            let passphrase = credentials::passphrase(&bytes);
             ("passphrase", passphrase.map_err(|error| error.to_string()))
         };
         fields.insert(
@@ -47,7 +47,12 @@ pub(super) fn of(change: &Change<'_>) -> Result<Map<String, Value>, String> {
         return Ok(fields);
     }
     if let Some((field, bytes)) = read(object, "credentials")? {
-        let key = credentials::AccessKey::parse(&text::decode(&bytes))
+        let text = text::decode(&bytes).map_err(|error| {
+            let source =
+                path(object, "credentials_file").map_or(field.clone(), |path| path.display().to_string());
+            object.error(&field, &format!("cannot read {source}: {error}"))
+        })?;
+        let key = credentials::AccessKey::parse(&text)
             .map_err(|error| object.error(&field, &format!("{field}: {error}")))?;
         let key = json!({"access_key_id": key.id, "secret_access_key": key.secret, "session_token": key.session_token});
         fields.insert("credentials".into(), key);

@@ -71,7 +71,7 @@ pub(super) fn show(ty: Type, value: &Value) -> String {
     match (ty, value) {
         (Type::Size | Type::VolumeSize | Type::Rate, _) => exact_size(value.as_u64().unwrap_or(0)),
         (Type::Millis, _) => format!("{value}ms"),
-        (Type::KeepDeleted, _) => duration::exact(value.as_u64().unwrap_or(0)),
+        (Type::KeepDeleted, Value::Number(_)) => duration::exact(value.as_u64().unwrap_or(0)),
         (Type::Switch, Value::String(text)) if !text.is_empty() => (text == "on").to_string(),
         (_, Value::String(text)) => quote(text),
         (_, Value::Array(items)) => {

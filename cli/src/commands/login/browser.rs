@@ -36,9 +36,11 @@ pub(super) async fn log_in(
         Failure::failed(format!("cannot listen on port {port}: {error}"))
             .help("choose another one that the provider allows with --callback-port")
     })?;
-    let mut request = LoginRequest::default();
-    request.verifier = stor_pki::nonce().map_err(|error| Failure::failed(error.to_string()))?;
-    request.redirect_uri = format!("http://{host}:{}/callback", listener.local_addr()?.port());
+    let mut request = LoginRequest {
+        verifier: stor_pki::nonce().map_err(|error| Failure::failed(error.to_string()))?,
+        redirect_uri: format!("http://{host}:{}/callback", listener.local_addr()?.port()),
+        ..LoginRequest::default()
+    };
     let url = client
         .send(calls::log_in(&request))
         .await?

@@ -114,13 +114,17 @@ pub(crate) async fn run(context: &Context, verb: OidcVerb) -> Result<(), Failure
             context.send(calls::change_mappings(&change)).await?
         }
         OidcVerb::Set(args) => {
-            let mut new = OidcSettings::default();
-            (new.issuer, new.client_id, new.mappings, new.scopes) =
-                (args.issuer, args.client_id, args.map, args.scope);
-            (new.groups_claim, new.name_claim, new.session_seconds) =
-                (args.groups_claim, args.name_claim, args.session_lifetime);
-            (new.client_secret, new.ca_certificates) =
-                (read(args.client_secret_file)?, read(args.issuer_ca_file)?);
+            let mut new = OidcSettings {
+                issuer: args.issuer,
+                client_id: args.client_id,
+                mappings: args.map,
+                scopes: args.scope,
+                groups_claim: args.groups_claim,
+                name_claim: args.name_claim,
+                session_seconds: args.session_lifetime,
+                client_secret: read(args.client_secret_file)?,
+                ca_certificates: read(args.issuer_ca_file)?,
+            };
             if new.client_secret.as_deref() == Some("") {
                 return Err(
                     Failure::new(Exit::Usage, "the file with the client's secret is empty")
@@ -142,17 +146,12 @@ pub(crate) async fn run(context: &Context, verb: OidcVerb) -> Result<(), Failure
             );
         }
     };
-    // A controller of release 0.3.0 does not tell.
-    let has_secret = client
-        .send(calls::oidc_client())
-        .await
-        .ok()
-        .map(|one| one.has_secret);
+    let has_secret = client.send(calls::oidc_client()).await?.has_secret;
     out.object(&settings, |settings| describe(settings, has_secret))
 }
 
-fn describe(settings: &OidcSettings, has_secret: Option<bool>) -> String {
-    let secret = has_secret.map_or("unknown", |is_stored| if is_stored { "stored" } else { "none" });
+fn describe(settings: &OidcSettings, has_secret: bool) -> String {
+    let secret = if has_secret { "stored" } else { "none" };
     let mut rows = vec![
         ("Issuer", settings.issuer.clone()),
         ("Client ID", settings.client_id.clone()),

@@ -134,8 +134,7 @@ pub(crate) async fn run(context: &Context, verb: MirrorVerb) -> Result<(), Failu
             out.list(client.mirror_groups().await?, empty, render::group_table)
         }
         MirrorVerb::Drill { group, suffix } => {
-            let mut spec = DrillSpec::default();
-            (spec.group, spec.suffix) = (group, suffix);
+            let spec = DrillSpec { group, suffix };
             group::drill(context, &spec).await
         }
         MirrorVerb::Describe { name, manifests } => out.object(&client.mirror(&name).await?, |mirror| {
@@ -167,9 +166,13 @@ pub(crate) async fn run(context: &Context, verb: MirrorVerb) -> Result<(), Failu
 async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let max_age_seconds = args.max_age.map(|age| age.as_secs());
     if let Some(name) = args.group {
-        let mut spec = MirrorGroupSpec::default();
-        (spec.name, spec.remote) = (name, select_remote(context, args.remote.as_deref()).await?);
-        (spec.class, spec.replicas, spec.max_age_seconds) = (args.class, args.replicas, max_age_seconds);
+        let spec = MirrorGroupSpec {
+            name,
+            remote: select_remote(context, args.remote.as_deref()).await?,
+            class: args.class,
+            replicas: args.replicas,
+            max_age_seconds,
+        };
         return group::create(context, &spec, args.if_exists).await;
     }
     let mut spec = MirrorSpec::default();

@@ -38,14 +38,15 @@ pub(crate) struct Volumes {
 
 impl Volumes {
     fn request(self, remote: Option<String>) -> Result<MirrorSwitch, Failure> {
-        let mut request = MirrorSwitch::default();
-        request.names = self.names;
-        request.tenant = self.tenant;
-        request.group = self.group;
-        request.selector = parse::properties(self.selector)?;
-        request.all = self.all;
-        request.remote = remote;
-        Ok(request)
+        Ok(MirrorSwitch {
+            names: self.names,
+            tenant: self.tenant,
+            group: self.group,
+            selector: parse::properties(self.selector)?,
+            all: self.all,
+            remote,
+            ..MirrorSwitch::default()
+        })
     }
 }
 

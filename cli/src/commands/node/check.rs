@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use futures_util::{StreamExt as _, stream};
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::{CheckResult, NodeCheck, NodeFinding, Page};
 use stor_input::text::printable;
@@ -44,7 +45,7 @@ pub(super) async fn run(context: &Context, args: CheckArgs) -> Result<(), Failur
             .help("to check this machine, run `storctl node check --local`"));
     }
     context.preview_steps(vec![format!("check {}", some_of(&names))])?;
-    let responses = stream::iter(&names).map(|name| context.client.check_node(name));
+    let responses = stream::iter(&names).map(|name| context.client.send(calls::check_node(name)));
     let responses = responses.buffer_unordered(MAX_CONCURRENT_CHECKS);
     let mut responses =
         std::pin::pin!(responses.take_until(tokio::time::sleep_until(context.deadline.into())));
@@ -88,13 +89,6 @@ async fn node_names(context: &Context, given: Vec<String>) -> Result<BTreeSet<St
 }
 
 fn explain(error: Error) -> Failure {
-    if error
-        .problem()
-        .is_some_and(|problem| problem.code() == "no-such-path")
-    {
-        return Failure::failed("the controllers are too old to check nodes")
-            .help("upgrade the controllers, or run `storctl node check --local` on each machine");
-    }
     let failure = Failure::from(error);
     if failure.exit != Exit::Unreachable {
         return failure;
@@ -181,7 +175,7 @@ fn label(result: CheckResult) -> (&'static str, Tone) {
         CheckResult::Warning => ("warning", Tone::Warn),
         CheckResult::TooOld => ("too old", Tone::Bad),
         CheckResult::Offline => ("offline", Tone::Bad),
-        _ => ("failed", Tone::Bad),
+        CheckResult::Failed => ("failed", Tone::Bad),
     }
 }
 

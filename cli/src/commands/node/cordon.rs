@@ -2,7 +2,7 @@
 
 use clap::Args;
 use stor_api::calls;
-use stor_api::objects::NodeDetails;
+use stor_api::objects::Node;
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -26,7 +26,7 @@ pub(super) async fn set_cordoned(context: &Context, args: CordonArgs, cordoned: 
     context.for_each(&args.names, one).await
 }
 
-fn result(node: &NodeDetails) -> String {
+fn result(node: &Node) -> String {
     let name = &node.name;
     match (node.cordoned, node.leaving) {
         (true, _) => format!("node {name} cordoned\n"),
@@ -38,7 +38,7 @@ fn result(node: &NodeDetails) -> String {
 }
 
 /// The result of `node undrain`, which leaves a cordon in place.
-pub(super) fn undrained(node: &NodeDetails) -> String {
+pub(super) fn undrained(node: &Node) -> String {
     let name = &node.name;
     if node.cordoned {
         format!("node {name} undrained; it gets no replicas until `storctl node uncordon {name}`\n")

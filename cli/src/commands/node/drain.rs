@@ -7,7 +7,6 @@ use stor_api::objects::{Node, PoolState, Replica, Snapshot, SnapshotCopy, Snapsh
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::existing::found;
 use crate::output::preview_steps;
 use crate::wait::{self, PollResult};
 
@@ -77,8 +76,7 @@ async fn wait_until_evacuated(context: &Context, name: &str, mode: Evacuation) -
         if !remaining.is_empty() {
             return Ok(PollResult::Pending(describe_remaining_replicas(&remaining), None));
         }
-        // An older controller does not know the path.
-        let targets = found(context.client.targets_matching(&filter).await)?.unwrap_or_default();
+        let targets = context.client.targets_matching(&filter).await?;
         if let Some(target) = targets.first() {
             return Ok(PollResult::Pending(
                 format!("target {} remaining: {}", target.name, target.state.word()),

@@ -8,7 +8,7 @@ mod ok_to_stop;
 use clap::Subcommand;
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{
-    JoinTokenSpec, MemberRole, Node, NodeDetails, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
+    JoinTokenSpec, MemberRole, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec, NodeState,
 };
 use stor_api::{calls, satellite_command};
 use stor_input::address::{self, DATA_PORT};
@@ -141,12 +141,12 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             .await
         }
         NodeVerb::List => context.out.list(
-            client.nodes_with_details().await?,
+            client.nodes().await?,
             "no nodes found; register one with `storctl node create NAME ADDRESS`",
             table,
         ),
         NodeVerb::Describe { name } => {
-            let node = client.node_with_details(&name).await?;
+            let node = client.node(&name).await?;
             let filter = Filter {
                 node: Some(name),
                 volume: None,
@@ -167,8 +167,10 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             property,
             address,
         } => {
-            let mut update = NodeUpdate::default();
-            (update.properties, update.address) = (parse::escaped_properties(property)?, address);
+            let update = NodeChange {
+                properties: parse::escaped_properties(property)?,
+                address,
+            };
             set(context, &name, &update).await
         }
         NodeVerb::Check(args) => check::run(context, args).await,
@@ -194,9 +196,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
 async fn undrain(context: &Context, name: &str) -> Result<(), Failure> {
     let client = &context.client;
     context.send(calls::undrain_node(name)).await?;
-    context
-        .out
-        .object(&client.node_with_details(name).await?, cordon::undrained)
+    context.out.object(&client.node(name).await?, cordon::undrained)
 }
 
 async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failure> {
@@ -207,7 +207,7 @@ async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failur
     )
 }
 
-async fn set(context: &Context, name: &str, update: &NodeUpdate) -> Result<(), Failure> {
+async fn set(context: &Context, name: &str, update: &NodeChange) -> Result<(), Failure> {
     if update.address.as_deref().and_then(port).is_some() {
         context
             .out
@@ -238,6 +238,13 @@ async fn create(context: &Context, spec: &NodeSpec, if_exists: IfExists) -> Resu
         None => "registered",
     };
     let node = context.send(calls::create_node(spec)).await?;
+    if node.state != NodeState::New {
+        let text = format!(
+            "node {0} {outcome}, and has joined; to replace its machine, run `storctl node token {0}`\n",
+            node.name
+        );
+        return context.out.object(&node, |_| text);
+    }
     // Create a join token only for table output. Scripts request one separately if they need it.
     let line = match context.out.format {
         Format::Table => {
@@ -270,7 +277,7 @@ async fn start_command(client: &Client, node: &Node, data_port: u16) -> Option<S
         role: MemberRole::Node,
         name: node.name.clone(),
     };
-    let token = client.create_join_token(&spec).await.ok()?;
+    let token = client.send(calls::create_join_token(&spec)).await.ok()?;
     (!controllers.is_empty()).then(|| satellite_command::start(node, data_port, &controllers, &token))
 }
 
@@ -295,7 +302,7 @@ fn state(state: NodeState) -> Cell {
 }
 
 /// Formats the node's state, including whether it is cordoned, draining or lost.
-fn state_with_evacuation(node: &NodeDetails) -> Cell {
+fn state_with_evacuation(node: &Node) -> Cell {
     let evacuation = match (node.cordoned, node.leaving) {
         (false, None) => return state(node.state),
         (false, Some(NodeLeaving::Drain)) => "draining",
@@ -312,12 +319,12 @@ fn state_with_evacuation(node: &NodeDetails) -> Cell {
     Cell::new(format!("{online}, {evacuation}"), Tone::Warn)
 }
 
-fn properties(node: &NodeDetails) -> String {
+fn properties(node: &Node) -> String {
     let pairs: Vec<String> = node.properties.iter().map(|(k, v)| format!("{k}={v}")).collect();
     pairs.join(" ")
 }
 
-fn transports(node: &NodeDetails) -> String {
+fn transports(node: &Node) -> String {
     let usable: Vec<&str> = node
         .transports
         .iter()
@@ -327,7 +334,7 @@ fn transports(node: &NodeDetails) -> String {
     usable.join(" ")
 }
 
-fn table(nodes: &[NodeDetails]) -> Table {
+fn table(nodes: &[Node]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::left("KIND"),
@@ -351,7 +358,7 @@ fn table(nodes: &[NodeDetails]) -> Table {
     table
 }
 
-fn describe(node: &NodeDetails, now: jiff::Timestamp) -> String {
+fn describe(node: &Node, now: jiff::Timestamp) -> String {
     let mut fields = Fields::default();
     fields
         .field("Name", node.name.as_str())
@@ -407,22 +414,21 @@ mod tests {
     use super::*;
     use stor_api::objects::Transport;
 
-    fn nodes() -> Vec<NodeDetails> {
-        let node = |name: &str, kind, state| {
-            NodeDetails::from(Node {
-                name: name.into(),
-                address: "127.0.0.1".into(),
-                kind,
-                state,
-                leaving: None,
-                properties: BTreeMap::new(),
-                data_address: None,
-                version: None,
-                transports: Vec::new(),
-                last_seen: None,
-                revision: 3,
-                tenant: None,
-            })
+    fn nodes() -> Vec<Node> {
+        let node = |name: &str, kind, state| Node {
+            name: name.into(),
+            address: "127.0.0.1".into(),
+            kind,
+            state,
+            leaving: None,
+            properties: BTreeMap::new(),
+            data_address: None,
+            version: None,
+            transports: Vec::new(),
+            last_seen: None,
+            revision: 3,
+            tenant: None,
+            cordoned: false,
         };
         let mut s1 = node("s1", NodeKind::Storage, NodeState::Online);
         s1.properties = [

@@ -68,9 +68,9 @@ pub(super) async fn run(context: &Context, dir: &str, template: &PoolSpec) -> Re
             items: created,
             next: None,
         };
-        context.out.object(&page, |page| {
-            table(&page.items.iter().cloned().map(Into::into).collect::<Vec<_>>()).render(None)
-        })?;
+        context
+            .out
+            .object(&page, |page| table(&page.items).render(None))?;
     }
     if failed.is_empty() {
         return Ok(());

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use stor_api::maintenance::PoolExtension;
-use stor_api::objects::{PoolDetails, PoolSpec, PoolState};
+use stor_api::objects::{Pool, PoolSpec, PoolState};
 use stor_api::{calls, size};
 
 use super::wipe;
@@ -34,8 +34,12 @@ pub(crate) struct ExtendArgs {
 
 pub(super) async fn run(context: &Context, args: ExtendArgs) -> Result<(), Failure> {
     let (name, node) = (args.name.as_str(), args.node.as_str());
-    let mut extension = PoolExtension::default();
-    (extension.devices, extension.by_bytes, extension.wipe) = (args.device, args.by, args.wipe);
+    let mut extension = PoolExtension {
+        devices: args.device,
+        by_bytes: args.by,
+        wipe: args.wipe,
+        ..PoolExtension::default()
+    };
     context
         .preview(vec![calls::extend_pool(name, node, &extension).dry_run()])
         .await?;
@@ -68,9 +72,9 @@ pub(super) async fn run(context: &Context, args: ExtendArgs) -> Result<(), Failu
 }
 
 /// Polls the extension that `requested` shows.
-async fn progress(context: &Context, requested: &PoolDetails) -> Result<PollResult<PoolDetails>, Failure> {
+async fn progress(context: &Context, requested: &Pool) -> Result<PollResult<Pool>, Failure> {
     let (name, node) = (&requested.name, &requested.node);
-    let pool = context.client.pool_details(name, node).await?;
+    let pool = context.client.pool(name, node).await?;
     let revision = requested.extension.as_ref().map(|extension| extension.revision);
     let Some(extension) = pool
         .extension

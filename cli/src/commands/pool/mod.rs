@@ -9,7 +9,7 @@ mod wipe;
 
 use clap::{Args, Subcommand};
 use stor_api::client::Error;
-use stor_api::objects::{Pool, PoolChange, PoolDetails, PoolSpec, PoolState};
+use stor_api::objects::{Pool, PoolChange, PoolSpec, PoolState};
 use stor_api::{calls, size};
 
 use crate::commands::completion;
@@ -162,7 +162,7 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
             several_nodes::run(context, &spec, &node, discover.as_deref()).await
         }
         PoolVerb::List => context.out.list(
-            context.client.pools_with_details().await?,
+            context.client.pools().await?,
             "no pools found; create one with `storctl pool create NAME --node NODE --dir PATH`",
             table,
         ),
@@ -171,11 +171,11 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
             node: Some(node),
         } => context
             .out
-            .object(&context.client.pool_details(&name, &node).await?, describe),
+            .object(&context.client.pool(&name, &node).await?, describe),
         PoolVerb::Describe { name, node: None } => {
-            let pools: Vec<PoolDetails> = context
+            let pools: Vec<Pool> = context
                 .client
-                .pools_with_details()
+                .pools()
                 .await?
                 .into_iter()
                 .filter(|p| p.name == name)
@@ -290,7 +290,11 @@ async fn handle_failed_pool(context: &Context, pool: &Pool, is_new: bool) -> Fai
             pool.name, pool.node
         ));
     }
-    match context.client.delete_pool(&pool.name, &pool.node, false).await {
+    match context
+        .client
+        .send(calls::delete_pool(&pool.name, &pool.node, false))
+        .await
+    {
         Ok(()) => failure.help(format!(
             "the pool was not created; check {} on {}, then retry",
             location(pool),
@@ -380,14 +384,14 @@ fn reported(pool: &Pool, bytes: u64) -> String {
 }
 
 /// Formats the checksum errors. Empty if there are none.
-fn checksum_errors(pool: &PoolDetails) -> String {
+fn checksum_errors(pool: &Pool) -> String {
     match pool.checksum_errors {
         0 => String::new(),
         errors => format!("{errors} ({} repaired)", pool.checksum_repairs),
     }
 }
 
-fn table(pools: &[PoolDetails]) -> Table {
+fn table(pools: &[Pool]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::left("NODE"),
@@ -437,7 +441,7 @@ fn metadata(pool: &Pool) -> String {
     )
 }
 
-fn describe(pool: &PoolDetails) -> String {
+fn describe(pool: &Pool) -> String {
     let snapshots = match pool.snapshots.as_str() {
         "reflink" => "reflink (instant, space is shared)",
         "copy" => {
@@ -528,6 +532,13 @@ mod tests {
             filesystem: "b/fd01".into(),
             replicas: 12,
             revision: 9,
+            checksum_errors: 0,
+            checksum_repairs: 0,
+            last_checksum_error: None,
+            full_in_seconds: None,
+            id: None,
+            disks: Vec::new(),
+            extension: None,
         }
     }
 
@@ -547,12 +558,12 @@ mod tests {
             tags: Vec::new(),
             ..pool()
         };
-        insta::assert_snapshot!(plain(&table(&[pool().into(), failed.into()]).render(None)));
+        insta::assert_snapshot!(plain(&table(&[pool(), failed]).render(None)));
     }
 
     #[test]
     fn describe_output() {
-        insta::assert_snapshot!(plain(&describe(&pool().into())));
+        insta::assert_snapshot!(plain(&describe(&pool())));
     }
 
     #[test]
@@ -566,6 +577,6 @@ mod tests {
             snapshots: "thin".into(),
             ..pool()
         };
-        insta::assert_snapshot!(plain(&describe(&thin.into())));
+        insta::assert_snapshot!(plain(&describe(&thin)));
     }
 }

@@ -2,7 +2,7 @@
 //! had at that time.
 
 use stor_api::client::Filter;
-use stor_api::objects::{DiskDetails, PoolSpec};
+use stor_api::objects::{Disk, PoolSpec};
 use stor_api::size;
 
 use crate::context::Context;
@@ -31,7 +31,7 @@ pub(super) async fn confirm_wipe(
             &command_line(spec, verb, &format!("--node {}", spec.node)),
         )?;
     }
-    Ok(disks.into_iter().map(|details| details.disk.version).collect())
+    Ok(disks.into_iter().map(|disk| disk.version).collect())
 }
 
 /// Asks once for the disks of several nodes, before any pool is created, and limits the wipe in each of
@@ -49,7 +49,7 @@ pub(super) async fn confirm_wipe_on_nodes(
                 .iter()
                 .map(|disk| format!("node {}: {}", spec.node, describe_disk(disk))),
         );
-        spec.shown = disks.into_iter().map(|details| details.disk.version).collect();
+        spec.shown = disks.into_iter().map(|disk| disk.version).collect();
         // An empty list would confirm every disk.
         spec.wipe = !spec.shown.is_empty();
     }
@@ -71,13 +71,13 @@ async fn disks_with_data(
     context: &Context,
     spec: &PoolSpec,
     is_replacement: bool,
-) -> Result<Vec<DiskDetails>, Failure> {
+) -> Result<Vec<Disk>, Failure> {
     let filter = Filter {
         node: Some(spec.node.clone()),
         volume: None,
         tenant: None,
     };
-    let mut disks = context.client.disks_with_details(&filter).await?;
+    let mut disks = context.client.disks(&filter).await?;
     disks.retain(|disk| {
         let is_named = spec
             .devices
@@ -93,7 +93,7 @@ async fn disks_with_data(
     Ok(disks)
 }
 
-fn describe_disk(disk: &DiskDetails) -> String {
+fn describe_disk(disk: &Disk) -> String {
     let size = format!("({})", size::format(disk.size_bytes));
     let words = [disk.path.as_str(), &size, &disk.model, &disk.serial, &disk.in_use];
     let words: Vec<_> = words.into_iter().filter(|word| !word.is_empty()).collect();

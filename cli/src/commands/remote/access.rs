@@ -50,13 +50,15 @@ pub(crate) struct AccessArgs {
 impl AccessArgs {
     /// Reads the files, and describes the remote at `url`.
     pub(crate) fn read(&self, url: &str) -> Result<RemoteSpec, Failure> {
-        let mut spec = RemoteSpec::default();
-        url.trim().clone_into(&mut spec.url);
-        spec.endpoint.clone_from(&self.endpoint);
-        spec.region.clone_from(&self.region);
-        spec.proxy = read_proxy(self.proxy.as_deref(), self.proxy_file.as_deref())?;
-        spec.virtual_hosted = self.virtual_hosted;
-        spec.instance_credentials = self.instance_credentials;
+        let mut spec = RemoteSpec {
+            url: url.trim().to_owned(),
+            endpoint: self.endpoint.clone(),
+            region: self.region.clone(),
+            proxy: read_proxy(self.proxy.as_deref(), self.proxy_file.as_deref())?,
+            virtual_hosted: self.virtual_hosted,
+            instance_credentials: self.instance_credentials,
+            ..RemoteSpec::default()
+        };
         let is_s3 = spec.url.to_ascii_lowercase().starts_with("s3://");
         spec.credentials = match &self.credentials_file {
             Some(path) => Some(read_credentials(path)?),
@@ -81,14 +83,28 @@ fn unusable(what: &str, path: &Path, reason: impl std::fmt::Display) -> Failure 
 }
 
 pub(super) fn read_credentials(path: &Path) -> Result<AccessKey, Failure> {
-    // The message omits the path of a missing file: it may be the key itself, given by mistake.
-    let text = text::read(path).map_err(|error| unreadable("--credentials-file", &error))?;
+    let text = read_secret_file("--credentials-file", path)?;
     let key = credentials::AccessKey::parse(&text)
         .map_err(|error| unusable("credentials", path, error).help(CREDENTIALS_HELP))?;
     Ok(to_request(key))
 }
 
-pub(crate) fn unreadable(flag: &str, error: &std::io::Error) -> Failure {
+/// Reads the text file that `flag` names.
+pub(crate) fn read_secret_file(flag: &str, path: &Path) -> Result<String, Failure> {
+    let bytes = read_secret_bytes(flag, path)?;
+    let text = text::decode(&bytes)
+        .map_err(|error| Failure::new(Exit::Usage, format!("cannot read {}: {error}", path.display())))?;
+    Ok(text.into_owned())
+}
+
+fn read_secret_bytes(flag: &str, path: &Path) -> Result<Vec<u8>, Failure> {
+    File::open(path)
+        .and_then(text::read_bytes)
+        .map_err(|error| unreadable(flag, &error))
+}
+
+/// The message omits the path: it may be the secret itself, given by mistake.
+fn unreadable(flag: &str, error: &std::io::Error) -> Failure {
     Failure::new(Exit::Usage, format!("cannot read the file of {flag}: {error}")).help(format!(
         "give {flag} the path of a file; /dev/stdin reads standard input"
     ))
@@ -106,19 +122,19 @@ fn credentials_from_variables() -> Result<AccessKey, Failure> {
 }
 
 fn to_request(key: credentials::AccessKey) -> AccessKey {
-    let mut request = AccessKey::default();
-    request.access_key_id = Secret(key.id);
-    request.secret_access_key = Secret(key.secret);
-    request.session_token = key.session_token.map(Secret);
-    request
+    AccessKey {
+        access_key_id: Secret(key.id),
+        secret_access_key: Secret(key.secret),
+        session_token: key.session_token.map(Secret),
+    }
 }
 
 fn read_passphrase(path: &Path) -> Result<Secret, Failure> {
-    let text = text::read(path).map_err(|error| unreadable("--passphrase-file", &error))?;
-    let passphrase = credentials::passphrase(&text).map_err(|error| {
+    let bytes = read_secret_bytes("--passphrase-file", path)?;
+    let passphrase = credentials::passphrase(&bytes).map_err(|error| {
         unusable("passphrase", path, error).help("write the passphrase on its first line")
     })?;
-    Ok(Secret(passphrase.to_owned()))
+    Ok(Secret(passphrase))
 }
 
 /// The URL of `--proxy`, or the one in `--proxy-file`.
@@ -126,7 +142,7 @@ pub(crate) fn read_proxy(url: Option<&str>, file: Option<&Path>) -> Result<Optio
     let Some(path) = file else {
         return Ok(url.map(str::to_owned));
     };
-    let text = text::read(path).map_err(|error| unreadable("--proxy-file", &error))?;
+    let text = read_secret_file("--proxy-file", path)?;
     match text.trim() {
         "" => Err(unusable("proxy", path, "it is empty").help("write the URL of the proxy into it")),
         url => Ok(Some(url.to_owned())),
@@ -136,18 +152,18 @@ pub(crate) fn read_proxy(url: Option<&str>, file: Option<&Path>) -> Result<Optio
 /// Reads the certificates of a PEM file. Anything else in it, such as a private key, is left out.
 pub(crate) fn read_certificates(path: &Path) -> Result<String, Failure> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const CONVERT: &str = "convert a DER file with `openssl x509 -inform der -in FILE`";
     const END: &str = "-----END CERTIFICATE-----";
     let bytes = File::open(path)
         .and_then(text::read_bytes)
         .map_err(|error| unusable("CA", path, error))?;
-    let text = text::decode(&bytes);
+    let text = text::decode(&bytes).map_err(|error| unusable("CA", path, error).help(CONVERT))?;
     let bodies = text.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
     let lines: Vec<&str> = bodies
         .flat_map(|(body, _)| [BEGIN].into_iter().chain(body.split_whitespace()).chain([END]))
         .collect();
     if lines.is_empty() {
-        return Err(unusable("CA", path, "it has no PEM certificate")
-            .help("convert a DER file with `openssl x509 -inform der -in FILE`"));
+        return Err(unusable("CA", path, "it has no PEM certificate").help(CONVERT));
     }
     Ok(lines.join("\n") + "\n")
 }
@@ -165,6 +181,22 @@ mod tests {
         let pem = "-----BEGIN CERTIFICATE-----\nAAAA\nBB==\n-----END CERTIFICATE-----\n";
         std::fs::write(&file, format!("{key}{pem}").replace('\n', "\r\n  ")).unwrap();
         assert_eq!(read_certificates(file.path()).unwrap(), pem);
+    }
+
+    #[test]
+    fn only_a_passphrase_file_may_be_binary() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path();
+        std::fs::write(path, b"id:\xf6\x00\n").unwrap();
+        assert_eq!(read_passphrase(path).unwrap().0, "id:ö\0");
+        for failure in [
+            read_credentials(path).unwrap_err(),
+            read_proxy(None, Some(path)).unwrap_err(),
+            read_certificates(path).unwrap_err(),
+        ] {
+            let expected = format!("{}: it is not text in UTF-8", path.display());
+            assert!(failure.title.contains(&expected), "{}", failure.title);
+        }
     }
 
     #[test]

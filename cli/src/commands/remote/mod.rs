@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use access::AccessArgs;
 use clap::{ArgGroup, Args, Subcommand, ValueHint};
-use stor_api::objects::{Remote, RemoteChange};
+use stor_api::objects::{HandOver, Remote, RemoteChange};
 use stor_api::{calls, size};
 
 use crate::commands::completion;
@@ -37,6 +37,18 @@ pub(crate) enum RemoteVerb {
     Grant(TenantArgs),
     /// Stop tenants from using a remote; their backups are kept
     Revoke(TenantArgs),
+    /// Grant a remote to a tenant, with the backups of a lost or deleted tenant of its name, or of another cluster's
+    HandOver {
+        /// Remote name
+        #[arg(add = completion::remotes(), value_parser = parse::existing)]
+        remote: String,
+        /// Tenant name
+        #[arg(add = completion::tenants(), value_parser = parse::existing)]
+        tenant: String,
+        /// One of the backups, if several tenants have had the name
+        #[arg(long, value_name = "VOLUME@BACKUP")]
+        like: Option<String>,
+    },
     /// Remove a remote from the cluster; its backups are kept
     Delete {
         /// Remote names
@@ -142,6 +154,12 @@ pub(crate) async fn run(context: &Context, verb: RemoteVerb) -> Result<(), Failu
                 .for_each(&names, async |context, name| delete(context, name).await)
                 .await;
         }
+        RemoteVerb::HandOver { remote, tenant, like } => {
+            let done = format!("tenant {tenant} has the backups in remote {remote}\n");
+            let request = HandOver { tenant, like };
+            let remote = context.send(calls::hand_over_backups(&remote, &request)).await?;
+            return context.out.object(&remote, |_| done);
+        }
         RemoteVerb::Set(args) => {
             let (key_file, ca_file) = (args.credentials_file.as_deref(), args.endpoint_ca_file.as_deref());
             change.credentials = key_file.map(access::read_credentials).transpose()?;
@@ -188,11 +206,17 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     spec.max_bytes_per_second = args.bandwidth_limit.filter(|limit| *limit > 0);
     spec.tenants = args.tenant;
     let lookup = context.client.remote(&spec.name).await;
+    let revision = lookup.as_ref().ok().map(|one| one.revision);
     let existing = args
         .if_exists
         .check_lookup(&format!("remote {}", spec.name), lookup, |one| Some(&one.created))?;
     let remote = context.send(calls::create_remote(&spec)).await?;
     warn(&remote);
+    if revision.is_some_and(|before| before != remote.revision) {
+        return context.out.object(&remote, |remote| {
+            format!("remote {} has its secrets again\n", remote.name)
+        });
+    }
     context.out.created(existing, &remote, |remote| {
         format!("remote {} created\n", remote.name)
     })?;
@@ -212,8 +236,9 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
         } else {
             ""
         };
-        let question =
-            format!("Remote {name}{secrets} will be removed from the cluster. Its backups will be kept.");
+        let question = format!(
+            "Remote {name}{secrets} will be removed from the cluster. Its backups will be kept, except those in the trash."
+        );
         context.confirm(&question, &format!("storctl remote delete {name}"))?;
     }
     request.send().await?;

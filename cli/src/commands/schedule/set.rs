@@ -86,7 +86,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     send(context, name, &change).await
 }
 
-/// Whether a script needs `--yes`, as it has in every release.
+/// Whether the change lowers a retention count, for which a script needs `--yes`.
 fn keeps_less(before: &Schedule, change: &ScheduleChange) -> bool {
     let rules = [
         (before.keep, change.keep),
@@ -98,8 +98,10 @@ fn keeps_less(before: &Schedule, change: &ScheduleChange) -> bool {
 }
 
 pub(super) async fn pause(context: &Context, names: &[String], paused: bool) -> Result<(), Failure> {
-    let mut change = ScheduleChange::default();
-    change.paused = Some(paused);
+    let change = ScheduleChange {
+        paused: Some(paused),
+        ..ScheduleChange::default()
+    };
     context
         .for_each(names, async |context, name| send(context, name, &change).await)
         .await

@@ -38,7 +38,7 @@ pub(super) async fn collect(archive: &mut Archive, client: &Client, deadline: In
     let pages = controllers
         .iter()
         .map(|controller| before(deadline, text(controller.controller_metrics())));
-    let (pages, status) = tokio::join!(join_all(pages), before(deadline, json(client.status_details())));
+    let (pages, status) = tokio::join!(join_all(pages), before(deadline, json(client.status())));
     for (number, (url, page)) in (1..).zip(client.urls().iter().zip(pages)) {
         let page = page.map(|page| format!("# {url}\n{page}"));
         let page = page.map_err(|failure| format!("{url}: {}", failure.title));
@@ -61,7 +61,7 @@ pub(super) async fn collect(archive: &mut Archive, client: &Client, deadline: In
         ("mounts.json", json(client.mounts(&all))),
         ("classes.json", json(client.classes())),
         ("tenants.json", json(client.tenants())),
-        ("tokens.json", json(client.tokens_with_details())),
+        ("tokens.json", json(client.tokens())),
         ("targets.json", json(client.targets())),
         ("schedules.json", json(client.schedules())),
         // The API never returns the credentials or the passphrase of a remote.

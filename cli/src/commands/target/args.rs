@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use stor_api::objects::{Secret, TargetChange, TargetProtocol, TargetSpec};
 
 use crate::commands::completion;
-use crate::commands::remote::access::unreadable;
+use crate::commands::remote::access::read_secret_file;
 use crate::error::Failure;
 use crate::existing::IfExists;
 use crate::parse;
@@ -88,15 +88,19 @@ pub(crate) struct CreateArgs {
 
 impl CreateArgs {
     pub(super) fn into_request(self) -> Result<TargetSpec, Failure> {
-        let mut spec = TargetSpec::default();
-        (spec.name, spec.volume, spec.address) = (self.name, self.volume, self.address);
-        (spec.initiators, spec.nodes, spec.no_authentication) = (self.allow, self.node, self.no_auth);
-        spec.protocol = match self.protocol {
-            Protocol::Iscsi => TargetProtocol::Iscsi,
-            Protocol::NvmeTcp => TargetProtocol::NvmeTcp,
-        };
-        spec.secret = self.secret_file.as_deref().map(read_secret).transpose()?;
-        Ok(spec)
+        Ok(TargetSpec {
+            name: self.name,
+            volume: self.volume,
+            address: self.address,
+            initiators: self.allow,
+            nodes: self.node,
+            no_authentication: self.no_auth,
+            protocol: match self.protocol {
+                Protocol::Iscsi => TargetProtocol::Iscsi,
+                Protocol::NvmeTcp => TargetProtocol::NvmeTcp,
+            },
+            secret: self.secret_file.as_deref().map(read_secret).transpose()?,
+        })
     }
 }
 
@@ -130,16 +134,17 @@ pub(crate) struct SetArgs {
 impl SetArgs {
     /// The target's name, and the change.
     pub(super) fn into_request(self) -> Result<(String, TargetChange), Failure> {
-        let mut change = TargetChange::default();
-        (change.allow, change.disallow, change.rotate) = (self.allow, self.disallow, self.rotate_secret);
-        change.nodes = (self.any_node || !self.node.is_empty()).then_some(self.node);
-        change.secret = self.secret_file.as_deref().map(read_secret).transpose()?;
+        let change = TargetChange {
+            allow: self.allow,
+            disallow: self.disallow,
+            rotate: self.rotate_secret,
+            nodes: (self.any_node || !self.node.is_empty()).then_some(self.node),
+            secret: self.secret_file.as_deref().map(read_secret).transpose()?,
+        };
         Ok((self.name, change))
     }
 }
 
 fn read_secret(path: &Path) -> Result<Secret, Failure> {
-    stor_input::text::read(path)
-        .map(Secret)
-        .map_err(|error| unreadable("--secret-file", &error))
+    read_secret_file("--secret-file", path).map(Secret)
 }

@@ -111,16 +111,22 @@ mod tests {
 
     #[test]
     fn description_has_the_commands_of_each_protocol() {
-        let mut target = Target::default();
-        (target.address, target.port, target.qualified_name) = ("2001:db8::5/64".into(), 7, "t".into());
-        (target.initiators, target.authentication) = (vec!["host".into()], true);
+        let target = Target {
+            address: "2001:db8::5/64".into(),
+            port: 7,
+            qualified_name: "t".into(),
+            initiators: vec!["host".into()],
+            authentication: true,
+            ..Target::default()
+        };
         let mut described = Described {
             target,
             secrets: None,
         };
         let text = describe(&described);
         assert!(
-            text.contains("password -v SECRET\n  iscsiadm -m node -T t -p [2001:db8::5]:7 --login\n"),
+            text.contains("password -v unset\n  echo 's|password = unset|password = SECRET|' | sed ")
+                && text.contains("\n  iscsiadm -m node -T t -p [2001:db8::5]:7 --login\n"),
             "{text}"
         );
         assert!(text.contains("noop_out_interval' -v 2\n"), "{text}");
@@ -133,11 +139,11 @@ mod tests {
         described.secrets = Some([("host".into(), Secret("key".into()))].into());
         let text = describe(&described);
         assert!(
-            text.contains("nvme connect -t tcp -a 2001:db8::5 -s 7 -n t --hostnqn=host "),
+            text.contains("echo transport=tcp,traddr=2001:db8::5,trsvcid=7,nqn=t,hostnqn=host,"),
             "{text}"
         );
         assert!(
-            text.contains(" --dhchap-secret=key\n") && text.contains("systemd unit"),
+            text.contains(",dhchap_secret=key >/dev/nvme-fabrics\n") && text.contains("systemd unit"),
             "{text}"
         );
     }

@@ -69,12 +69,13 @@ pub(super) async fn print_values(
         days: None,
         tenant: Some(tenant.to_owned()),
         nonce: None,
+        networks: Vec::new(),
     };
     // The tokens of a tenant that does not exist yet cannot be planned.
     let requests = match new {
         Some(new) => vec![calls::create_tenant(new).dry_run()],
         None => vec![
-            calls::create_token(&spec.clone().into()).dry_run(),
+            calls::create_token(&spec).dry_run(),
             calls::tenant_join_token(tenant).dry_run(),
         ],
     };
@@ -180,7 +181,6 @@ fn addresses(controllers: &[Controller]) -> Result<(Addresses, Vec<String>), Fai
                 "controller {name} has the loopback address {peer_host}, which other machines cannot reach"
             ));
         }
-        // The chart of release 0.1.0 does not add the brackets.
         addresses.controllers.push(if peer_host.contains(':') {
             format!("[{peer_host}]")
         } else {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
 use stor_api::calls;
-use stor_api::objects::{Audited, NewToken, TokenDetails, TokenRequest, TokenRole, TokenSpec};
+use stor_api::objects::{Audited, NewToken, Token, TokenRole, TokenSpec};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -60,6 +60,8 @@ pub(crate) enum Role {
     Operator,
     /// Full access
     Admin,
+    /// Only add new machines with `storctl join`
+    Join,
 }
 
 /// Subcommands of `storctl audit`.
@@ -84,11 +86,9 @@ pub(crate) async fn run(context: &Context, verb: TokenVerb) -> Result<(), Failur
             file,
         } => create(context, name, role, days, network, file.as_deref()).await,
         TokenVerb::Renew => renew::renew(context).await,
-        TokenVerb::List => context.out.list(
-            context.client.tokens_with_details().await?,
-            "no tokens found",
-            table,
-        ),
+        TokenVerb::List => context
+            .out
+            .list(context.client.tokens().await?, "no tokens found", table),
         TokenVerb::Delete { names } => {
             context
                 .for_each(&names, async |context, name| delete(context, name).await)
@@ -122,6 +122,7 @@ async fn create(
         Role::Viewer => TokenRole::Viewer,
         Role::Operator => TokenRole::Operator,
         Role::Admin => TokenRole::Admin,
+        Role::Join => TokenRole::Join,
     };
     let spec = TokenSpec {
         name,
@@ -129,19 +130,17 @@ async fn create(
         days,
         tenant: None,
         nonce: None,
+        networks,
     };
-    create_and_output(context, spec, networks, file).await
+    create_and_output(context, spec, file).await
 }
 
 /// Creates a token, and prints it or writes it to `file`.
 pub(crate) async fn create_and_output(
     context: &Context,
-    spec: TokenSpec,
-    networks: Vec<String>,
+    request: TokenSpec,
     file: Option<&Path>,
 ) -> Result<(), Failure> {
-    let mut request = TokenRequest::from(spec);
-    request.networks = networks;
     context
         .preview(vec![calls::create_token(&request).dry_run()])
         .await?;
@@ -192,8 +191,8 @@ pub(crate) async fn create_and_output(
 }
 
 /// Creates a token, and warns if it has source networks.
-async fn create_and_warn(context: &Context, request: &TokenRequest) -> Result<NewToken, Failure> {
-    let token = context.client.create_token_with(request).await?;
+async fn create_and_warn(context: &Context, request: &TokenSpec) -> Result<NewToken, Failure> {
+    let token = context.client.create_token(request).await?;
     if !request.networks.is_empty() {
         note(&format!(
             "warning: every client in {} gets the role {} on the LINSTOR API without a secret",
@@ -204,7 +203,7 @@ async fn create_and_warn(context: &Context, request: &TokenRequest) -> Result<Ne
     Ok(token)
 }
 
-fn table(tokens: &[TokenDetails]) -> Table {
+fn table(tokens: &[Token]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::left("ROLE"),
@@ -214,13 +213,7 @@ fn table(tokens: &[TokenDetails]) -> Table {
         Column::optional("NETWORKS"),
         Column::optional("CREATOR"),
     ]);
-    for TokenDetails {
-        token,
-        networks,
-        creator,
-        ..
-    } in tokens
-    {
+    for token in tokens {
         let expires = token
             .expires_at
             .as_deref()
@@ -231,8 +224,8 @@ fn table(tokens: &[TokenDetails]) -> Table {
             token.tenant.clone().unwrap_or_default().into(),
             short_time(&token.created).into(),
             expires.into(),
-            networks.join(", ").into(),
-            creator.clone().unwrap_or_default().into(),
+            token.networks.join(", ").into(),
+            token.creator.clone().unwrap_or_default().into(),
         ]);
     }
     table

@@ -2,7 +2,7 @@
 //! its replicas, or that has only stale replicas left.
 
 use stor_api::calls;
-use stor_api::objects::{AdoptionRequest, VolumeAdoption};
+use stor_api::objects::VolumeAdoption;
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -43,8 +43,13 @@ pub(super) async fn adopt(context: &Context, args: AdoptArgs) -> Result<(), Fail
         sector_size,
         wrapped_key,
     } = args;
-    let mut adoption = AdoptionRequest::from(VolumeAdoption { id, force, tenant });
-    (adoption.sector_size, adoption.wrapped_key) = (sector_size, wrapped_key);
+    let adoption = VolumeAdoption {
+        id,
+        force,
+        tenant,
+        sector_size,
+        wrapped_key,
+    };
     let request = context.prepare(calls::adopt_volume(&name, &adoption)).await?;
     if force && context.yes {
         context.out.announce(&request.plan().await?);

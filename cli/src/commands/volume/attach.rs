@@ -75,7 +75,7 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Fa
     };
     let request = context.prepare(calls::attach(&name, &spec)).await?;
     // Any error recurs in the attach request, which describes it better.
-    let before = context.client.volume_details(&name).await.ok();
+    let before = context.client.volume(&name).await.ok();
     let needs_key = before
         .is_some_and(|volume| volume.encrypted && !volume.attachments.iter().any(|a| a.node == spec.node));
     let attachment = request.send().await?;

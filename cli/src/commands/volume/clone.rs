@@ -18,9 +18,7 @@ pub(super) async fn clone(
     spec: &RestoreSpec,
     existing: Option<Existing>,
 ) -> Result<(), Failure> {
-    let request = context
-        .prepare(calls::clone_volume(source, &spec.clone().into()))
-        .await?;
+    let request = context.prepare(calls::clone_volume(source, spec)).await?;
     if existing.is_none() {
         warn_of_copying(context, &[source]).await?;
     }
@@ -43,7 +41,7 @@ pub(super) async fn clone(
 
 /// Warns if a new volume has sectors that its source had lost. The volume exists, so a failed query is no error.
 pub(super) async fn warn_of_loss(context: &Context, name: &str) {
-    let details = context.client.volume_details(name).await;
+    let details = context.client.volume(name).await;
     if details.is_ok_and(|details| !details.checksums.lost_offsets.is_empty()) {
         note(&format!(
             "warning: volume {name} has lost sectors, as its source does; list them with `storctl volume describe {name}`"

@@ -70,6 +70,7 @@ pub(crate) async fn restore_snapshot(
     context: &Context,
     from: Name,
     name: String,
+    class: Option<String>,
     if_exists: IfExists,
 ) -> Result<(), Failure> {
     let from_snapshot = Some(from);
@@ -79,6 +80,10 @@ pub(crate) async fn restore_snapshot(
             name,
             from_snapshot,
             if_exists,
+            placement: PlacementArgs {
+                class,
+                ..PlacementArgs::default()
+            },
             ..CreateArgs::default()
         },
     )
@@ -90,6 +95,7 @@ pub(super) async fn clone_volume(
     context: &Context,
     source: String,
     name: String,
+    class: Option<String>,
     if_exists: IfExists,
 ) -> Result<(), Failure> {
     let from_volume = Some(source);
@@ -99,6 +105,10 @@ pub(super) async fn clone_volume(
             name,
             from_volume,
             if_exists,
+            placement: PlacementArgs {
+                class,
+                ..PlacementArgs::default()
+            },
             ..CreateArgs::default()
         },
     )
@@ -117,7 +127,7 @@ pub(crate) async fn check_existing(
 
 /// Creates a volume from a snapshot, or as a clone of another volume.
 async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
-    let existing = check_existing(context, &args.name, args.if_exists).await?;
+    let existing = check_existing(context, &args.name, args.if_exists.of_copy()).await?;
     let spec = RestoreSpec {
         name: args.name,
         size_bytes: args.size.map(|size| size.bytes),
@@ -128,6 +138,7 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         spread: args.placement.spread,
         together: args.placement.together,
         min_in_sync: args.placement.min_in_sync,
+        ..RestoreSpec::default()
     };
     let from = match (args.from_snapshot, args.from_volume) {
         (Some(from), _) => from,
@@ -135,7 +146,7 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         (None, None) => return Err(Failure::new(Exit::Usage, "no volume size specified")),
     };
     let request = context
-        .prepare(calls::restore(&from.volume, &from.name, &spec.clone().into()))
+        .prepare(calls::restore(&from.volume, &from.name, &spec))
         .await?;
     if existing.is_none() {
         warn_of_copying(context, &[from.volume.as_str()]).await?;
@@ -178,7 +189,7 @@ pub(super) async fn create(context: &Context, mut args: CreateArgs) -> Result<()
         opened.map_err(|failure| Failure::new(Exit::Conflict, failure.title).help("choose another name"))?;
     }
     if !context.no_wait {
-        volume.volume = wait_until_created(context, &spec.name).await?;
+        volume = wait_until_created(context, &spec.name).await?;
     }
     context.out.created(existing, &volume, |volume| {
         let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();

@@ -48,10 +48,7 @@ pub(super) async fn list(context: &Context, args: ListArgs) -> Result<(), Failur
             client.volumes_without_backup(&filter, age).await?,
             "no volumes without a recent backup found",
         ),
-        None => (
-            client.volumes_with_details(&filter).await?,
-            empty_message.as_str(),
-        ),
+        None => (client.volumes(&filter).await?, empty_message.as_str()),
     };
     context.out.list(volumes, empty_message, render::table)
 }

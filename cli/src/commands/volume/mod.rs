@@ -5,7 +5,7 @@ use clap::Subcommand;
 use create::CreateArgs;
 use stor_api::calls;
 use stor_api::client::{Client, Error, Filter};
-use stor_api::objects::VolumeDetails;
+use stor_api::objects::Volume;
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -24,7 +24,7 @@ mod protection;
 mod rekey;
 mod render;
 mod replica_count;
-mod resize;
+pub(crate) mod resize;
 mod scrub;
 mod set;
 mod transfer;
@@ -44,6 +44,9 @@ pub(crate) enum VolumeVerb {
         /// Name of the new volume
         #[arg(value_parser = parse::volume_name)]
         name: String,
+        /// Class of the new volume [default: that of the source, without its schedules]
+        #[arg(long, add = completion::classes(), value_parser = parse::existing)]
+        class: Option<String>,
         #[command(flatten)]
         if_exists: IfExists,
     },
@@ -163,8 +166,9 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
         VolumeVerb::Clone {
             source,
             name,
+            class,
             if_exists,
-        } => create::clone_volume(context, source, name, if_exists).await,
+        } => create::clone_volume(context, source, name, class, if_exists).await,
         VolumeVerb::Adopt(args) => adopt::adopt(context, args).await,
         VolumeVerb::Import(args) => Box::pin(transfer::import::import(context, *args)).await,
         VolumeVerb::Export(args) => Box::pin(transfer::export::export(context, args)).await,
@@ -174,11 +178,11 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
 }
 
 /// Finds a volume by name or, since logs and directories use it, by id.
-async fn find(client: &Client, name: &str) -> Result<VolumeDetails, Failure> {
+async fn find(client: &Client, name: &str) -> Result<Volume, Failure> {
     let is_id = name.len() == 36 && name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
-    match client.volume_details(name).await {
+    match client.volume(name).await {
         Err(error @ Error::NotFound { .. }) if is_id => {
-            let mut volumes = client.volumes_with_details(&Filter::default()).await?.into_iter();
+            let mut volumes = client.volumes(&Filter::default()).await?.into_iter();
             Ok(volumes
                 .find(|volume| volume.id.eq_ignore_ascii_case(name))
                 .ok_or(error)?)

@@ -1,6 +1,6 @@
 //! The placement options of the commands that create a volume.
 
-use stor_api::objects::{VolumeRequest, VolumeSpec};
+use stor_api::objects::VolumeSpec;
 
 use crate::commands::completion;
 use crate::error::Failure;
@@ -12,8 +12,8 @@ pub(super) struct PlacementArgs {
     /// Class that supplies defaults for the other options
     #[arg(long, add = completion::classes(), value_parser = parse::existing)]
     pub(super) class: Option<String>,
-    /// Number of replicas, each on a different node [default: from the class, otherwise 2, or the same as the
-    /// source]
+    /// Number of replicas, each on a different node [default: from the class or the source, otherwise 3, or 2
+    /// unless three storage nodes can hold them]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
     pub(super) replicas: Option<u8>,
     /// Pool to allocate replicas from [default: from the class, otherwise any]
@@ -45,8 +45,8 @@ impl PlacementArgs {
         name: String,
         size_bytes: u64,
         tenant: Option<String>,
-    ) -> Result<VolumeRequest, Failure> {
-        Ok(VolumeRequest::from(VolumeSpec {
+    ) -> Result<VolumeSpec, Failure> {
+        Ok(VolumeSpec {
             name,
             size_bytes,
             class: self.class,
@@ -58,6 +58,7 @@ impl PlacementArgs {
             near: parse::properties(self.near)?,
             min_in_sync: self.min_in_sync,
             tenant,
-        }))
+            ..VolumeSpec::default()
+        })
     }
 }

@@ -1,12 +1,12 @@
 //! The last backup of a volume, and its part in a mirror or a restore, as lists and descriptions show them.
 
 use jiff::Timestamp;
-use stor_api::objects::VolumeDetails;
+use stor_api::objects::Volume;
 
 use crate::duration::{age, ago};
 use crate::output::table::{Cell, Tone};
 
-pub(super) fn backup_age(volume: &VolumeDetails) -> Cell {
+pub(super) fn backup_age(volume: &Volume) -> Cell {
     match &volume.last_backup {
         Some(backup) => age(&backup.created, Timestamp::now()).unwrap_or_default().into(),
         None if volume.standby => "-".into(),
@@ -14,7 +14,7 @@ pub(super) fn backup_age(volume: &VolumeDetails) -> Cell {
     }
 }
 
-pub(super) fn last_backup(volume: &VolumeDetails) -> String {
+pub(super) fn last_backup(volume: &Volume) -> String {
     let Some(backup) = &volume.last_backup else {
         return "none known".to_owned();
     };
@@ -26,7 +26,7 @@ pub(super) fn last_backup(volume: &VolumeDetails) -> String {
 }
 
 /// What keeps the volume from being attached.
-pub(super) fn mode(volume: &VolumeDetails) -> Cell {
+pub(super) fn mode(volume: &Volume) -> Cell {
     if volume.standby {
         "standby".into()
     } else if volume.restore_incomplete {
@@ -37,7 +37,7 @@ pub(super) fn mode(volume: &VolumeDetails) -> Cell {
 }
 
 /// How to get to use a volume that is not attached.
-pub(super) fn next_step(volume: &VolumeDetails) -> String {
+pub(super) fn next_step(volume: &Volume) -> String {
     let name = &volume.name;
     if volume.standby {
         format!("A standby cannot be attached until it is promoted. See `storctl mirror describe {name}`.")

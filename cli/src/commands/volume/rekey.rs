@@ -30,7 +30,7 @@ pub(crate) struct RekeyArgs {
 pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Failure> {
     let (old, new) = (KeyFile::read(&args.key_file)?, KeyFile::read(&args.new_key_file)?);
     let (name, object) = (&args.name, format!("volume {}", args.name));
-    let current = context.client.volume_details(name).await?.wrapped_key;
+    let current = context.client.volume(name).await?.wrapped_key;
     match new.open(&object, current.as_deref()) {
         Ok(_) => {
             return context.out.done(
@@ -42,7 +42,10 @@ pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Fail
         Err(failure) => return Err(failure),
     }
     let wrapped = new.wrap(&old.open(&object, current.as_deref())?)?;
-    let rekey = Rekey::new(current.unwrap_or_default(), wrapped);
+    let rekey = Rekey {
+        old_wrapped_key: current.unwrap_or_default(),
+        new_wrapped_key: wrapped,
+    };
     context.send(calls::rekey_volume(name, &rekey)).await?;
     context.out.remark(
         "nodes need the new key at the next attach; keep the old one for existing clones and backups, which \

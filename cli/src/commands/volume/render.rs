@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use stor_api::objects::{
-    Attachment, AttachmentRole, AttachmentState, Replica, ReplicaState, ScrubState, Volume, VolumeDetails,
-    VolumeState,
+    Attachment, AttachmentRole, AttachmentState, Replica, ReplicaState, ScrubState, Volume, VolumeState,
 };
 use stor_api::size;
 
 use super::protection;
 use crate::ceiling::limits;
-use crate::duration::seconds;
+use crate::duration::{seconds, short_time};
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::width;
 
@@ -84,7 +83,7 @@ pub(super) fn claim(volume: &Volume) -> String {
     }
 }
 
-pub(super) fn table(volumes: &[VolumeDetails]) -> Table {
+pub(super) fn table(volumes: &[Volume]) -> Table {
     let shows_backups = volumes
         .iter()
         .any(|one| one.last_backup.is_some() || !one.schedules.is_empty());
@@ -138,6 +137,15 @@ pub(super) fn table(volumes: &[VolumeDetails]) -> Table {
     table
 }
 
+/// The names under which the trash keeps what rollbacks have overwritten.
+fn overwritten(volume: &Volume) -> String {
+    let all = volume.overwritten.iter();
+    let all: Vec<_> = all
+        .map(|one| format!("{} (until {})", one.name, short_time(&one.expires)))
+        .collect();
+    all.join(", ")
+}
+
 fn properties(volume: &Volume) -> String {
     let each = volume
         .properties
@@ -146,7 +154,7 @@ fn properties(volume: &Volume) -> String {
     each.collect::<Vec<_>>().join(" ")
 }
 
-pub(super) fn describe(volume: &VolumeDetails) -> String {
+pub(super) fn describe(volume: &Volume) -> String {
     let mut fields = Fields::default();
     fields
         .field("Name", volume.name.as_str())
@@ -180,6 +188,7 @@ pub(super) fn describe(volume: &VolumeDetails) -> String {
         .optional("Class", volume.class.as_deref().unwrap_or_default())
         .optional("Differs from class in", &volume.outdated_rules.join(", "))
         .optional("Exported by target", volume.target.as_deref().unwrap_or_default())
+        .optional("Overwritten content", &overwritten(volume))
         .optional("Former names", &volume.former_names.join(" "))
         .optional(
             "Locality",
@@ -208,7 +217,7 @@ pub(super) fn describe(volume: &VolumeDetails) -> String {
                 times => format!("changed {times} times"),
             },
         )
-        .field("Created", crate::duration::short_time(&volume.created))
+        .field("Created", short_time(&volume.created))
         .field("Last backup", protection::last_backup(volume))
         .optional("Schedules", &volume.schedules.join(", "))
         .optional("Scrub", &scrub_summary(volume));
@@ -240,7 +249,7 @@ pub(super) fn describe(volume: &VolumeDetails) -> String {
 }
 
 /// Lists the lost sectors and the damaged snapshots.
-fn damage(volume: &VolumeDetails) -> String {
+fn damage(volume: &Volume) -> String {
     let (status, mut text) = (&volume.checksums, String::new());
     if !status.lost_offsets.is_empty() {
         text.push_str("\nLost sectors (offsets in bytes, 4096 bytes each)\n");
@@ -277,13 +286,13 @@ fn scrub_cell(volume: &Volume) -> Cell {
 }
 
 /// Describes the current or last scrub, and when the replicas were last compared.
-fn scrub_summary(volume: &VolumeDetails) -> String {
+fn scrub_summary(volume: &Volume) -> String {
     let Some(scrub) = &volume.scrub else {
         return String::new();
     };
     let when = match (&scrub.ended, &scrub.last_complete) {
-        (Some(ended), _) => format!(", {}", crate::duration::short_time(ended)),
-        (None, Some(last)) => format!("; last complete scrub: {}", crate::duration::short_time(last)),
+        (Some(ended), _) => format!(", {}", short_time(ended)),
+        (None, Some(last)) => format!("; last complete scrub: {}", short_time(last)),
         (None, None) => String::new(),
     };
     let acknowledgement = match scrub.unacknowledged {
@@ -500,6 +509,30 @@ mod tests {
             }],
             created: "2026-01-01T00:00:00.5Z".into(),
             revision: 12,
+            sector_size: 4096,
+            encrypted: false,
+            wrapped_key: None,
+            open_on: Vec::new(),
+            idle_on: Vec::new(),
+            offline_running: Vec::new(),
+            offline_writing: Vec::new(),
+            offline_unused: Vec::new(),
+            growing_on: Vec::new(),
+            retired: false,
+            protected: false,
+            checksums: stor_api::objects::ChecksumStatus::default(),
+            locality: None,
+            last_backup: None,
+            schedules: Vec::new(),
+            standby: false,
+            restore_incomplete: false,
+            effective_limits: None,
+            rules: None,
+            outdated_rules: Vec::new(),
+            target: None,
+            deleted: None,
+            overwritten: Vec::new(),
+            former_names: Vec::new(),
         }
     }
 
@@ -526,17 +559,17 @@ mod tests {
 
     #[test]
     fn list_output() {
-        let volumes = [detached(), volume()].map(|one| VolumeDetails::new(one, 4096, None));
+        let volumes = [detached(), volume()];
         insta::assert_snapshot!(plain(&table(&volumes).render(None)));
     }
 
     #[test]
     fn describe_output() {
-        insta::assert_snapshot!(plain(&describe(&VolumeDetails::new(volume(), 4096, None))));
+        insta::assert_snapshot!(plain(&describe(&volume())));
     }
 
     #[test]
     fn describe_output_for_detached_volume() {
-        insta::assert_snapshot!(plain(&describe(&VolumeDetails::new(detached(), 4096, None))));
+        insta::assert_snapshot!(plain(&describe(&detached())));
     }
 }

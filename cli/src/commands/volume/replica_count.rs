@@ -1,7 +1,7 @@
 //! `storctl volume set --replicas`: changes the replica count and waits for the replicas.
 
 use stor_api::calls;
-use stor_api::objects::{PlanDetails, ReplicaCountChange, Volume};
+use stor_api::objects::{Plan, ReplicaCountChange, Volume};
 
 use crate::commands::replica::replica_progress;
 use crate::context::Context;
@@ -13,12 +13,12 @@ pub(super) async fn set(
     context: &Context,
     name: &str,
     change: &ReplicaCountChange,
-    plan: &PlanDetails,
+    plan: &Plan,
 ) -> Result<(), Failure> {
     let client = &context.client;
     let before = client.volume(name).await?;
     let staying = before.replicas.iter().filter(|replica| !replica.leaving).count();
-    // A script needs `--yes` for this, as it has in every release.
+    // A script needs `--yes` to remove replicas.
     if staying > usize::from(change.replicas) && !context.dry_run {
         context.confirm_risks(
             plan,

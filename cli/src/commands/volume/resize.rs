@@ -112,14 +112,18 @@ async fn request(
         .await
 }
 
+pub(crate) async fn wait_for_size(context: &Context, name: &str, bytes: u64) -> Result<Volume, Failure> {
+    let operation = format!("resize of volume {name}");
+    wait::until(context, &operation, || poll_resize(&context.client, name, bytes)).await
+}
+
 /// Waits until the volume has `bytes`, and prints it.
 async fn finish(context: &Context, volume: Volume, bytes: u64) -> Result<(), Failure> {
     let name = &volume.name.clone();
     let volume = if context.no_wait {
         volume
     } else {
-        let operation = format!("resize of volume {name}");
-        wait::until(context, &operation, || poll_resize(&context.client, name, bytes)).await?
+        wait_for_size(context, name, bytes).await?
     };
     if volume.attachments.iter().any(|one| one.transport == "ublk") {
         context.out.remark(

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use stor_api::client::Client;
-use stor_api::objects::{ChecksumState, ChecksumStatus, Scrub, ScrubSpec, ScrubState, VolumeDetails};
+use stor_api::objects::{ChecksumState, ChecksumStatus, Scrub, ScrubSpec, ScrubState, Volume};
 use stor_api::{calls, size};
 
 use crate::commands::completion;
@@ -57,7 +57,7 @@ pub(super) async fn scrub(context: &Context, args: ScrubArgs) -> Result<(), Fail
         });
     }
     if args.cancel {
-        let volume = context.send(calls::cancel_scrub(name).returning()).await?;
+        let volume = context.send(calls::cancel_scrub(name)).await?;
         return context.out.object(&volume, render_status);
     }
     let spec = ScrubSpec {
@@ -68,7 +68,7 @@ pub(super) async fn scrub(context: &Context, args: ScrubArgs) -> Result<(), Fail
     let call = if args.accept {
         calls::accept_lost_sectors(name, &spec)
     } else {
-        calls::scrub(name, &spec).returning()
+        calls::scrub(name, &spec)
     };
     let request = context.prepare(call).await?;
     if args.accept || spec.prefer.is_some() {
@@ -155,7 +155,7 @@ fn format_extents(count: u32) -> String {
     }
 }
 
-fn render_status(volume: &VolumeDetails) -> String {
+fn render_status(volume: &Volume) -> String {
     match &volume.scrub {
         None => format!("volume {} has never been scrubbed\n", volume.name),
         Some(scrub) => format!(
@@ -230,8 +230,8 @@ async fn poll_scrub(
     name: &str,
     run: u64,
     last_change: &mut (ChecksumStatus, Instant),
-) -> Result<PollResult<VolumeDetails>, Failure> {
-    let volume = client.volume_details(name).await?;
+) -> Result<PollResult<Volume>, Failure> {
+    let volume = client.volume(name).await?;
     let checksums = &volume.checksums;
     if last_change.0 != *checksums {
         *last_change = (checksums.clone(), Instant::now());

@@ -2,9 +2,7 @@
 
 use clap::{ArgGroup, Args};
 use stor_api::client::{Client, Error};
-use stor_api::objects::{
-    ChecksumState, Checksums, Limits, PlanDetails, ReplicaCountChange, VolumeChange, VolumeDetails,
-};
+use stor_api::objects::{ChecksumState, Checksums, Limits, Plan, ReplicaCountChange, Volume, VolumeChange};
 use stor_api::{calls, size};
 
 use super::render::volume_and_replicas;
@@ -95,10 +93,9 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
             ..VolumeChange::default()
         });
     }
-    let count = args.replicas.map(|replicas| {
-        let mut count = ReplicaCountChange::new(replicas);
-        count.min_in_sync = args.min_in_sync;
-        count
+    let count = args.replicas.map(|replicas| ReplicaCountChange {
+        replicas,
+        min_in_sync: args.min_in_sync,
     });
     let protected = (args.protect || args.no_protect).then_some(args.protect);
     let name = args.name.as_str();
@@ -146,7 +143,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     let volume = if args.wait && !context.no_wait {
         wait_until_converted(context, name).await?
     } else {
-        client.volume_details(name).await?
+        client.volume(name).await?
     };
     let checksums = args
         .checksums
@@ -158,9 +155,9 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     })
 }
 
-async fn wait_until_converted(context: &Context, name: &str) -> Result<VolumeDetails, Failure> {
+async fn wait_until_converted(context: &Context, name: &str) -> Result<Volume, Failure> {
     wait::until(context, &format!("checksums of volume {name}"), async || {
-        let volume = context.client.volume_details(name).await?;
+        let volume = context.client.volume(name).await?;
         Ok(if volume.checksums.state == ChecksumState::Converting {
             PollResult::Pending(volume.checksums.to_string(), None)
         } else {
@@ -176,8 +173,8 @@ async fn plan_change(
     name: &str,
     change: &VolumeChange,
     min_in_sync: Option<u8>,
-) -> Result<PlanDetails, Failure> {
-    let plan = client.send(calls::change_volume(name, change).plan()).await;
+) -> Result<Plan, Failure> {
+    let plan = client.send(calls::change_volume(name, change).dry_run()).await;
     if let Some((class, min)) = change.class.as_ref().zip(min_in_sync) {
         let replicas = client.class(class).await?.spec.replicas;
         if min > replicas {
@@ -189,13 +186,14 @@ async fn plan_change(
         }
         // The controller's last check compares the class with the present minimum.
         if matches!(&plan, Err(Error::Invalid(problem)) if problem.code() == "invalid") {
-            let mut plan =
-                PlanDetails::new(vec![format!("change volume {name} to class {class}")], Vec::new());
+            let mut plan = Plan::new(vec![format!("change volume {name} to class {class}")], Vec::new());
             // The same count with that minimum has the same consequences.
-            let mut count = ReplicaCountChange::new(replicas);
-            count.min_in_sync = Some(min);
+            let count = ReplicaCountChange {
+                replicas,
+                min_in_sync: Some(min),
+            };
             plan.consequences = client
-                .send(calls::set_replica_count(name, &count).plan())
+                .send(calls::set_replica_count(name, &count).dry_run())
                 .await?
                 .consequences;
             return Ok(plan);
@@ -204,7 +202,7 @@ async fn plan_change(
     Ok(plan?)
 }
 
-fn render_settings(volume: &VolumeDetails) -> String {
+fn render_settings(volume: &Volume) -> String {
     let mut text = format!(
         "volume {}{} updated: min-in-sync {}, {}{}\n",
         volume.name,

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use stor_api::client::Filter;
-use stor_api::objects::VolumeDetails;
+use stor_api::objects::Volume;
 use stor_api::{calls, size};
 
 use super::{delete, render};
@@ -41,7 +41,7 @@ pub(super) async fn undelete(context: &Context, args: UndeleteArgs) -> Result<()
     }
     let one = async |context: &Context, name: &String| {
         // With its id, a request whose response was lost can be repeated.
-        let id = context.client.deleted_volume(name).await?.volume.id;
+        let id = context.client.deleted_volume(name).await?.id;
         let volume = context
             .send(calls::undelete_volume(&id, args.new_name.as_deref()))
             .await?;
@@ -88,12 +88,10 @@ pub(super) async fn purge(context: &Context, args: PurgeArgs) -> Result<(), Fail
 
 pub(super) async fn list(context: &Context, filter: &Filter) -> Result<(), Failure> {
     let volumes = context.client.deleted_volumes(filter).await?;
-    let empty =
-        "the trash is empty; a class keeps deleted volumes with `storctl class set NAME --keep-deleted 7d`";
-    context.out.list(volumes, empty, table)
+    context.out.list(volumes, "the trash is empty", table)
 }
 
-fn table(volumes: &[VolumeDetails]) -> Table {
+fn table(volumes: &[Volume]) -> Table {
     let mut table = Table::new(&[
         Column::left("NAME"),
         Column::right("SIZE"),

@@ -95,8 +95,9 @@ fn read(args: &UnclaimedArgs) -> Result<BTreeMap<String, String>, Failure> {
     } else {
         std::fs::read(&args.file)
     };
+    let text = text.and_then(|bytes| Ok(stor_input::text::decode(&bytes)?.into_owned()));
     let text = text.map_err(|error| Failure::new(Exit::Usage, format!("cannot read {name}: {error}")))?;
-    let list: List = serde_json::from_str(&stor_input::text::decode(&text)).map_err(|error| {
+    let list: List = serde_json::from_str(&text).map_err(|error| {
         Failure::new(
             Exit::Usage,
             format!("cannot parse {name} as a list of PersistentVolumes: {error}"),

@@ -25,10 +25,7 @@ impl Condition {
     pub(super) fn new(text: &str, api: &Value, name: &str) -> Result<Self, Failure> {
         let schema = api
             .pointer(&format!("/components/schemas/{name}"))
-            .ok_or_else(|| {
-                Failure::failed("the controller does not know this kind of object")
-                    .help("upgrade the controllers")
-            })?;
+            .ok_or_else(|| Failure::failed(format!("the OpenAPI document has no schema {name}")))?;
         let (path, value) = text.split_once('=').unwrap_or((text, ""));
         let (path, value) = (path.trim(), value.trim());
         let usage = |title: String, help: String| Failure::new(Exit::Usage, title).help(help);

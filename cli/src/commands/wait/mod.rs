@@ -99,7 +99,7 @@ impl Kind {
         let (first, second) = name.split_once(['/', '@']).unwrap_or((name, ""));
         let (all, key) = match self {
             Self::Controller => (json!(client.controllers().await?), "name"),
-            Self::Pool => (json!(client.pools_with_details().await?), "name"),
+            Self::Pool => (json!(client.pools().await?), "name"),
             Self::Replica => (json!(client.volume(first).await?.replicas), "volume"),
             Self::Cluster => return Ok(vec![get(client, path, &[]).await?]),
             Self::Snapshot => return Ok(vec![get(client, path, &[first, second]).await?]),

@@ -11,7 +11,7 @@ use stor_replication::ids::VolumeId;
 use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, from_columns, from_json, query, statements, words};
-use crate::feature_version::ANNOTATIONS;
+use crate::objects::tenant::FOREIGN_PREFIX;
 use crate::objects::volume::Volume;
 use crate::outcome::{Kind, Object, Outcome};
 
@@ -200,7 +200,6 @@ pub fn page<'a>(
 impl Apply<'_> {
     pub(crate) async fn set_annotation(&mut self, write: &AnnotationWrite) -> ApplyResult {
         let object = write.kind.object(&write.name);
-        self.require_feature_version(ANNOTATIONS, &object)?;
         if let Some(tenant) = self.tenant {
             // The tenant may have been deleted since the request was authorized.
             self.require_tenant(tenant).await?;
@@ -211,6 +210,11 @@ impl Apply<'_> {
             (None, Some(stored)) => stored.tenant.clone(),
             (None, None) => self.tenant.filter(|_| write.kind.has_owner()).map(str::to_owned),
         };
+        let has_own = self.can_see(owner.as_deref())
+            && (stored.is_some() || self.annotated_owner(write.kind, &write.name).await?.is_some());
+        if !has_own && self.is_reserved(self.tenant, &write.name).await? {
+            return Err(object.wrong_state(FOREIGN_PREFIX));
+        }
         if !self.can_see(owner.as_deref()) {
             return Err(object.exists("the name is already in use"));
         }
@@ -371,7 +375,6 @@ impl Apply<'_> {
         expect: Option<u64>,
     ) -> ApplyResult {
         let object = kind.object(name);
-        self.require_feature_version(ANNOTATIONS, &object)?;
         let stored = annotation(self.conn, kind, name, None).await?;
         let Some(stored) = stored.filter(|stored| self.can_see(stored.tenant.as_deref())) else {
             return Err(object.not_found());

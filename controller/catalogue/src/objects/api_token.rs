@@ -7,7 +7,7 @@ use sqlx::{FromRow, Row, SqliteConnection};
 use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Loading, json, query, statements, words};
-use crate::feature_version::{INTEGRATIONS, SOURCE_NETWORKS};
+use crate::objects::enrollment::DELETE_UNUSED_TOKENS_OF;
 use crate::outcome::{Kind, Object, Outcome};
 
 /// Maximum number of API tokens. An invalid token causes a scan of all of them.
@@ -38,6 +38,8 @@ statements! {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
+    /// Only what `storctl join` needs to add a new machine.
+    Join,
     /// Access to the volumes, snapshots and nodes of one tenant.
     Tenant,
     /// Read-only access.
@@ -48,7 +50,7 @@ pub enum Role {
     Admin,
 }
 
-words!(Role { Tenant = "tenant", Viewer = "viewer", Operator = "operator", Admin = "admin" });
+words!(Role { Join = "join", Tenant = "tenant", Viewer = "viewer", Operator = "operator", Admin = "admin" });
 
 /// An API token to be created.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -94,7 +96,7 @@ pub struct ApiToken {
     pub tenant: Option<String>,
     /// The source networks.
     pub networks: Vec<String>,
-    /// The actor that created the token, as the audit log names it. `None` before feature version [`INTEGRATIONS`].
+    /// The actor that created the token, as the audit log names it. `None` if that was not recorded.
     pub creator: Option<String>,
     /// Index of the log entry that created the token.
     pub revision: u64,
@@ -166,9 +168,6 @@ pub fn created_by<'a>(conn: &'a mut SqliteConnection, actor: &'a str) -> Loading
 impl Apply<'_> {
     pub(crate) async fn add_api_token(&mut self, new: &NewApiToken) -> ApplyResult {
         let object = Object::new(Kind::Token, &new.name);
-        if !new.networks.is_empty() {
-            self.require_feature_version(SOURCE_NETWORKS, &object)?;
-        }
         if let Some(found) = token(self.conn, &new.name).await? {
             // The same token again: the request is a retry after a lost response.
             if found.id == new.id && found.secret == new.secret {
@@ -202,7 +201,7 @@ impl Apply<'_> {
             &new.expires,
             &new.tenant,
             &new.ca_fingerprint,
-            self.actor.filter(|_| self.feature_version >= INTEGRATIONS),
+            self.actor,
             self.index,
         );
         self.run(ADD_API_TOKEN, values).await?;
@@ -248,6 +247,7 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.run(DELETE_API_TOKEN, name).await?;
+        self.run(DELETE_UNUSED_TOKENS_OF, format!("token {name}")).await?;
         self.info("token-deleted", &object, "The token was revoked.")
             .await?;
         Ok(Outcome::Changed)

@@ -17,7 +17,7 @@ use stor_pki::{KeyId, RevokedKeys, TrustBundle};
 use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, from_columns, query, statements};
-use crate::objects::recovery;
+use crate::objects::{recovery, revocation};
 use crate::outcome::{Object, Outcome};
 
 /// Maximum number of node keys per tenant, and for the nodes without a tenant. Both revoked and active keys
@@ -99,10 +99,20 @@ pub fn is_previous<'a>(conn: &'a mut SqliteConnection, certificate: &'a str) -> 
     query(IS_PREVIOUS_CA, certificate).value(conn)
 }
 
-/// Loads the revoked keys.
+/// Loads the revoked keys, with the fingerprints of other revoked access.
 pub fn revoked(conn: &mut SqliteConnection) -> Loading<'_, RevokedKeys> {
+    load_revoked(conn, false)
+}
+
+/// Loads the keys and fingerprints that tell a restored catalogue nothing new if a node reports them.
+pub fn known_revocations(conn: &mut SqliteConnection) -> Loading<'_, RevokedKeys> {
+    load_revoked(conn, true)
+}
+
+fn load_revoked(conn: &mut SqliteConnection, with_lifted: bool) -> Loading<'_, RevokedKeys> {
     Box::pin(async move {
-        let keys: Vec<String> = query(REVOKED, ()).values(conn).await?;
+        let mut keys: Vec<String> = query(REVOKED, ()).values(conn).await?;
+        keys.extend(revocation::fingerprints(conn, with_lifted).await?);
         Ok(keys.into_iter().map(KeyId).collect())
     })
 }
@@ -182,13 +192,13 @@ impl Apply<'_> {
         self.run(REVOKE, (key, self.index, tenant)).await
     }
 
-    /// Restores revocations that nodes report during recovery, and removes the enrollments that the backup
-    /// still lists for those keys.
+    /// Restores revocations that nodes report during recovery, and removes the enrollments and the other access
+    /// that the backup still lists for them.
     pub(crate) async fn recover_revoked_keys(&mut self, keys: &[String]) -> ApplyResult {
         let in_recovery = recovery::timeline(self.conn)
             .await?
             .is_some_and(|timeline| timeline.in_recovery);
-        let revoked = revoked(self.conn).await?;
+        let revoked = known_revocations(self.conn).await?;
         let new = |key: &&String| !revoked.contains(&KeyId((*key).clone()));
         let new: Vec<&String> = keys.iter().filter(new).collect();
         if !in_recovery || new.is_empty() {
@@ -197,7 +207,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        for key in new {
+        for key in Box::pin(self.revoke_all_again(new)).await? {
             // The key's tenant is unknown, so the key counts towards no key limit.
             self.revoke(key, Some("")).await?;
             self.run(DELETE_IDENTITY_OF_KEY, key).await?;

@@ -7,12 +7,14 @@ use uuid::Uuid;
 
 use crate::context::{Apply, ApplyResult, unsupported_version};
 use crate::db::{Loading, query, statements, uuid};
-use crate::feature_version::{FAULT_RECOVERY, NEWEST, SCHEDULE_CONTROLS, SITES};
+use crate::feature_version::NEWEST;
 use crate::objects::node;
 use crate::outcome::{Kind, Object, Outcome};
 
 /// A remote cannot raise the sequence numbers beyond this, so they never overflow.
 const MAX_SEQUENCE: u64 = 1 << 62;
+/// A catalogue that was stored below this feature version has no record of the recent backups of its volumes.
+const RECENT_BACKUPS_VERSION: u32 = 16;
 
 statements! {
     CLUSTER = "SELECT id, created FROM cluster";
@@ -62,9 +64,6 @@ impl Apply<'_> {
 
     /// The sequence number of this command. Those of later commands are higher, also after a catalogue restore.
     pub(crate) async fn sequence(&mut self) -> ApplyResult<Option<u64>> {
-        if self.feature_version < SITES {
-            return Ok(None);
-        }
         Ok(query(SEQUENCE, self.index).optional_value(self.conn).await?)
     }
 
@@ -95,7 +94,6 @@ impl Apply<'_> {
     async fn set_rebalance(&mut self, max_moves: Option<u32>, kind: &str, message: &str) -> ApplyResult {
         let id = cluster_id(self.conn).await?.unwrap_or_default();
         let object = Object::new(Kind::Cluster, id.to_string());
-        self.require_feature_version(FAULT_RECOVERY, &object)?;
         if rebalance(self.conn).await? == max_moves {
             return Ok(Outcome::Unchanged);
         }
@@ -133,7 +131,7 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.run(SET_FEATURE_VERSION, to).await?;
-        if self.feature_version < SCHEDULE_CONTROLS && to >= SCHEDULE_CONTROLS {
+        if self.feature_version < RECENT_BACKUPS_VERSION && to >= RECENT_BACKUPS_VERSION {
             self.seed_recent_backups().await?;
         }
         if node::allows_checksum_log(self.conn).await? {

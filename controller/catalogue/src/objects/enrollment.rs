@@ -6,11 +6,13 @@ use sqlx::SqliteConnection;
 use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, from_columns, query, statements};
+use crate::feature_version::GRANTED_ACCESS;
 use crate::objects::node::{self, NodeKind, StoredNodeSpec};
+use crate::objects::tenant::FOREIGN_PREFIX;
 use crate::outcome::{Kind, Object, Outcome};
 
-/// Maximum number of valid join tokens for one name. At the limit, the token that expires first is removed.
-const MAX_TOKENS_PER_NAME: u32 = 4;
+/// The number of earlier join tokens of a name that stay valid below [`GRANTED_ACCESS`].
+const FORMER_TOKENS_PER_NAME: u32 = 3;
 /// Maximum number of nodes per tenant.
 const MAX_TENANT_NODES: u64 = 5_000;
 
@@ -18,6 +20,8 @@ statements! {
     ADD_TOKEN = "INSERT INTO join_tokens (id, secret, role, name, expires, tenant, authority) \
         VALUES (?, ?, ?, ?, ?, ?, ?)";
     JOIN_TOKEN = "SELECT secret, role, name, expires, used_by, tenant FROM join_tokens WHERE id = ?";
+    SET_TOKEN_CREATOR = "UPDATE join_tokens SET creator = ? WHERE id = ?";
+    pub(crate) DELETE_UNUSED_TOKENS_OF = "DELETE FROM join_tokens WHERE creator = ? AND used_by IS NULL";
     USE_TOKEN = "UPDATE join_tokens SET used_by = ? WHERE id = ?";
     DROP_OLD_TOKENS = "DELETE FROM join_tokens WHERE expires < ?";
     /// Deletes the join tokens of a role (`?1`) and name (`?2`), except the `?3` that expire last.
@@ -136,8 +140,12 @@ impl Apply<'_> {
             return Ok(Outcome::Created);
         }
         self.run(DROP_OLD_TOKENS, self.at).await?;
-        self.run(TRIM_TOKENS, (&new.role, &new.name, MAX_TOKENS_PER_NAME - 1))
-            .await?;
+        let kept = if self.feature_version < GRANTED_ACCESS {
+            FORMER_TOKENS_PER_NAME
+        } else {
+            0
+        };
+        self.run(TRIM_TOKENS, (&new.role, &new.name, kept)).await?;
         let values = (
             &new.id,
             &new.secret,
@@ -148,6 +156,9 @@ impl Apply<'_> {
             &new.ca_fingerprint,
         );
         self.run(ADD_TOKEN, values).await?;
+        if self.feature_version >= GRANTED_ACCESS {
+            self.run(SET_TOKEN_CREATOR, (self.actor, &new.id)).await?;
+        }
         let object = Object::new(kind(&new.role), &new.name);
         let message = format!(
             "A join token for {object} was created; it is valid until {}.",
@@ -190,6 +201,12 @@ impl Apply<'_> {
             return Err(object.wrong_state(state));
         }
         let existing = node::node(self.conn, name).await?;
+        let is_own = existing
+            .as_ref()
+            .is_some_and(|node| node.tenant.as_deref() == Some(tenant));
+        if !is_own && self.is_reserved(Some(tenant), name).await? {
+            return Err(object.wrong_state(FOREIGN_PREFIX));
+        }
         if let Some(node) = &existing
             && (node.tenant.as_deref() != Some(tenant) || node.kind != NodeKind::Diskless)
         {

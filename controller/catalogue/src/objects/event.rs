@@ -11,7 +11,6 @@ use uuid::Uuid;
 use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, from_columns, query, statements};
-use crate::feature_version::SCHEDULE_CONTROLS;
 use crate::log_filter::LogFilter;
 use crate::objects::backup::Job;
 use crate::objects::schedule::IS_SCHEDULED_JOB;
@@ -24,8 +23,9 @@ pub const MAX_EVENTS: u64 = 10_000;
 
 statements! {
     INSERT_EVENT = "INSERT INTO events (seq, time, severity, kind, object, message) \
-        SELECT COALESCE(MAX(seq), 0) + 1, ?, ?, ?, ?, ? FROM events";
-    TRIM_EVENTS = "DELETE FROM events WHERE seq <= (SELECT MAX(seq) FROM events) - ?";
+        SELECT MAX(COALESCE(MAX(seq), 0) + 1, COALESCE((SELECT first_number FROM cluster), 0)), ?, ?, ?, ?, ? FROM events";
+    TRIM_EVENTS = "DELETE FROM events WHERE seq IN (SELECT seq FROM events ORDER BY seq \
+        LIMIT MAX(0, (SELECT COUNT(*) FROM events) - ?))";
     EVENTS_AFTER = "SELECT seq, time, severity, kind, object, message FROM events \
         WHERE seq > ?1 AND ?2 IN ('', object) AND instr(lower(printf('%s %s %s', kind, object, message)), lower(?4)) \
         AND time >= ?5 AND (?6 = '' OR time <= ?6) AND instr(?7, severity) ORDER BY seq LIMIT ?3";
@@ -45,7 +45,7 @@ statements! {
 /// An entry of the cluster's event log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// Sequence number, which increases by one with each event.
+    /// Sequence number, which increases by one with each event, and jumps with a restore of the catalogue.
     pub seq: u64,
     /// Time of the event.
     pub time: Time,
@@ -118,9 +118,6 @@ impl Apply<'_> {
     }
 
     async fn is_routine(&mut self, statement: &'static str, id: Uuid) -> ApplyResult<bool> {
-        if self.feature_version < SCHEDULE_CONTROLS {
-            return Ok(false);
-        }
         Ok(query(statement, id).value(self.conn).await?)
     }
 
@@ -153,7 +150,7 @@ impl Apply<'_> {
         }
         let name = &volume.name;
         let is_in_sync = volume.row.in_sync().count() == volume.row.replicas.len();
-        let message = if is_in_sync && self.feature_version >= SCHEDULE_CONTROLS {
+        let message = if is_in_sync {
             format!("Node {node} started a temporary engine for the maintenance of volume {name}.")
         } else {
             format!("Node {node} started an offline resync of volume {name}.")

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, SqliteConnection};
+use stor_backup::Description;
 use stor_backup::job::Task;
 use stor_replication::ids::VolumeId;
 
@@ -66,21 +67,24 @@ pub fn is_backed_up<'a>(conn: &'a mut SqliteConnection, volume: VolumeId, remote
 }
 
 impl Apply<'_> {
+    pub(crate) async fn record_recent_backup(&mut self, remote: &str, new: &Description) -> ApplyResult<()> {
+        let series = (new.volume_id, remote);
+        let row = (
+            series,
+            new.snapshot_id,
+            Json(&new.backup),
+            &new.created,
+            new.sequence,
+        );
+        self.run(INSERT_RECENT_BACKUP, row).await?;
+        self.run(TRIM_RECENT_BACKUPS, (series, MAX_RECENT_BACKUPS)).await
+    }
+
     /// Records the backup that a job has made, or forgets those that it was to delete.
     pub(crate) async fn update_recent_backups(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         match &job.task {
             Task::Backup(new) if result.error.is_none() => {
-                let series = (new.volume_id, &job.remote);
-                let row = (
-                    series,
-                    new.snapshot_id,
-                    Json(&new.backup),
-                    &new.created,
-                    new.sequence,
-                );
-                self.run(INSERT_RECENT_BACKUP, row).await?;
-                self.run(TRIM_RECENT_BACKUPS, (series, MAX_RECENT_BACKUPS))
-                    .await?;
+                self.record_recent_backup(&job.remote, new).await?;
             }
             // A deletion removes the record first, so even one that failed may have removed the backup.
             Task::Delete(deletion) if !deletion.only_unfinished => {

@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
-use stor_api::objects::OidcSettings;
+use stor_api::objects::{GroupMapping, OidcSettings};
 
 use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, Result, json, malformed, query, statements};
-use crate::feature_version::INTEGRATIONS;
 use crate::objects::api_token::{self, Role};
+use crate::objects::revocation;
 use crate::outcome::{Kind, Object, Outcome};
 
 /// Maximum number of sessions, in all and of one user or token. A new one ends the oldest.
@@ -26,7 +26,7 @@ statements! {
     DELETE_SESSION = "DELETE FROM sessions WHERE id = ?1 OR session ->> 'parent' = ?1";
     SESSIONS_OF_SUBJECT = "SELECT session FROM sessions WHERE session ->> 'subject' = ?1 \
         OR session ->> 'subject' IS NULL AND session ->> 'actor' = ?2";
-    DELETE_USER_SESSIONS = "DELETE FROM sessions WHERE session ->> 'provider' IS NOT NULL";
+    pub(crate) DELETE_USER_SESSIONS = "DELETE FROM sessions WHERE session ->> 'provider' IS NOT NULL";
     /// Deletes the sessions that have expired at `?1`, and all but the newest `?3` of actor `?2` or of everyone.
     TRIM_SESSIONS = "DELETE FROM sessions WHERE session ->> 'expires' <= ?1 OR id IN (SELECT id FROM sessions \
         WHERE ?2 IS NULL OR session ->> 'actor' = ?2 ORDER BY session ->> 'created' DESC, id LIMIT -1 OFFSET ?3)";
@@ -142,22 +142,23 @@ impl Apply<'_> {
             let state = "was not opened, because the access has changed meanwhile; log in again";
             return Err(Object::new(Kind::Session, &new.id).wrong_state(state));
         }
+        if new.parent.is_none() && revocation::held_before(self.conn).await?.is_some() {
+            let state =
+                "was not opened, because logins wait for the recovery of the catalogue; try again soon";
+            return Err(Object::new(Kind::Session, &new.id).wrong_state(state));
+        }
         if let Some(tenant) = &new.tenant {
             self.require_tenant(tenant).await?;
         }
         if self.dry_run {
             return Ok(Outcome::Created);
         }
-        let mut new = new.clone();
-        if self.feature_version < INTEGRATIONS {
-            (new.subject, new.unverified_email) = (None, None);
-        }
         // The provider has just said what the user may do, which is fresher than what it said to earlier sessions.
         if let (Some(subject), None) = (&new.subject, &new.parent) {
             let earlier: Vec<Session> = query(SESSIONS_OF_SUBJECT, (subject, &new.actor))
                 .all(self.conn)
                 .await?;
-            for outdated in earlier.into_iter().filter(|one| one.exceeds(&new)) {
+            for outdated in earlier.into_iter().filter(|one| one.exceeds(new)) {
                 self.run(DELETE_SESSION, outdated.id).await?;
             }
         }
@@ -191,7 +192,6 @@ impl Apply<'_> {
         if old.as_ref() == settings {
             return Ok(Outcome::Unchanged);
         }
-        let expect = expect.filter(|_| self.feature_version >= INTEGRATIONS);
         let object = Object::new(Kind::Cluster, "login");
         expect_revision(&object, expect, revision.unwrap_or_default())?;
         for mapping in settings.map_or(&[][..], |new| &new.mappings) {
@@ -206,14 +206,12 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    /// Removes the mappings to a deleted tenant, which would otherwise apply to a later one with its name.
-    pub(crate) async fn unmap_tenant(&mut self, name: &str) -> ApplyResult<()> {
+    /// Removes some mappings. The caller ends the sessions that they have opened.
+    pub(crate) async fn unmap(&mut self, is_removed: impl Fn(&GroupMapping) -> bool) -> ApplyResult<()> {
         let Some((mut settings, _)) = provider(self.conn).await? else {
             return Ok(());
         };
-        settings
-            .mappings
-            .retain(|mapping| mapping.tenant.as_deref() != Some(name));
+        settings.mappings.retain(|mapping| !is_removed(mapping));
         self.store_oidc(Some(&settings)).await
     }
 

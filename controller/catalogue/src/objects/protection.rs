@@ -11,7 +11,6 @@ use uuid::Uuid;
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, Loading, Result, json, query, statements, uuid};
-use crate::feature_version::PROTECTION;
 use crate::objects::schedule::{self, Schedule};
 use crate::objects::{class, remote};
 use crate::outcome::Outcome;
@@ -30,10 +29,12 @@ statements! {
         (SELECT COUNT(*) FROM replicas r WHERE volume = v.id AND NOT leaving AND NOT EXISTS (\
         SELECT 1 FROM replicas WHERE volume = v.id AND replaces = r.replica AND NOT leaving)) AS replicas \
         FROM volumes v WHERE v.id IN (SELECT value FROM json_each(?))";
-    /// The volumes that were called `?1`: renamed ones by their ID, and then those in the trash.
+    /// The volumes that were called `?1`: renamed ones by their ID, and then those in a trash that a user has
+    /// asked for.
     FORMER_HOLDERS = "SELECT id FROM volumes v INDEXED BY volumes_renamed WHERE former_names <> '[]' AND retired = 0 \
         AND EXISTS (SELECT 1 FROM json_each(v.former_names) WHERE value = ?1) \
-        UNION ALL SELECT id FROM volumes INDEXED BY volumes_trash WHERE trash IS NOT NULL AND trash ->> 'name' = ?1";
+        UNION ALL SELECT id FROM volumes INDEXED BY volumes_trash WHERE trash IS NOT NULL AND trash ->> 'name' = ?1 \
+        AND expendable = 0";
     /// The volumes that have the former name of another one. A user can say that a volume needs no standby.
     SUCCESSIONS = "SELECT f.id AS former, f.name AS former_name, v.id, v.name FROM (\
         SELECT r.id, r.name, r.tenant, n.value AS was FROM volumes r INDEXED BY volumes_renamed, json_each(r.former_names) n \
@@ -185,9 +186,6 @@ impl Apply<'_> {
         (name, tenant): (&str, Option<&str>),
         schedule: Uuid,
     ) -> ApplyResult<()> {
-        if self.feature_version < PROTECTION {
-            return Ok(());
-        }
         if self.index.is_multiple_of(TRIM_INTERVAL) {
             self.run(TRIM_NAMES, MAX_UNUSED_NAMES).await?;
         }

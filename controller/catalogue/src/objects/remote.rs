@@ -10,7 +10,8 @@ use stor_backup::Settings;
 use crate::Time;
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{Json, Loading, Result, json, malformed, query, statements};
-use crate::feature_version::{BACKUP_CHECKS, BACKUPS, SCHEDULE_CONTROLS, when};
+use crate::feature_version::GRANTED_ACCESS;
+use crate::objects::backup::FORGET_DELETED_BACKUPS;
 use crate::objects::{mirror, schedule};
 use crate::outcome::{Kind, Object, Outcome};
 
@@ -67,18 +68,17 @@ pub struct StoredRemoteSpec {
     pub tenants: BTreeSet<String>,
 }
 
-impl StoredRemoteSpec {
-    /// The feature version from which every controller knows these settings.
-    pub(crate) fn required_version(&self) -> u32 {
-        BACKUPS
-            .max(when(self.settings.repository_id.is_some(), BACKUP_CHECKS))
-            .max(when(self.has_routing(), SCHEDULE_CONTROLS))
-    }
-
-    /// Whether it has a proxy or virtual-hosted addressing. Release 0.2.0 would ignore both.
-    pub fn has_routing(&self) -> bool {
-        self.settings.proxy.is_some() || self.settings.virtual_hosted
-    }
+/// The arguments of [`crate::Action::HandOverBackups`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HandOverBackups {
+    /// Remote name.
+    pub remote: String,
+    /// The tenant that gets the backups.
+    pub tenant: String,
+    /// Its ID, as read by the proposer.
+    pub tenant_id: String,
+    /// The ID of the tenant that has made them. `None` if it owns them all.
+    pub from: Option<String>,
 }
 
 /// The arguments of [`crate::Action::ChangeRemote`].
@@ -121,11 +121,23 @@ impl Apply<'_> {
 
     pub(crate) async fn create_remote(&mut self, spec: &StoredRemoteSpec) -> ApplyResult {
         let object = Object::new(Kind::Remote, &spec.name);
-        self.require_feature_version(BACKUPS, &object)?;
         let all = remotes(self.conn).await?;
         if let Some(existing) = all.iter().find(|remote| remote.spec.name == spec.name) {
             if existing.spec == *spec {
                 return Ok(Outcome::Unchanged);
+            }
+            // A restore without the key has left it everything but its secrets.
+            let public = spec.settings.without_secrets();
+            if self.feature_version >= GRANTED_ACCESS
+                && public != spec.settings
+                && public == existing.spec.settings
+            {
+                let settings = spec.settings.clone();
+                let completed = StoredRemoteSpec {
+                    settings,
+                    ..existing.spec.clone()
+                };
+                return self.change_remote(&completed, existing.revision).await;
             }
             let difference = if existing.spec.settings.url == spec.settings.url {
                 "it has other settings".to_owned()
@@ -182,10 +194,26 @@ impl Apply<'_> {
             .await
     }
 
-    /// Revokes the grants of a deleted tenant, so that a new tenant with its name does not get its backups.
-    pub(crate) async fn revoke_remotes(&mut self, tenant: &str) -> ApplyResult<()> {
+    pub(crate) async fn hand_over_backups(&mut self, args: &HandOverBackups) -> ApplyResult {
+        let Remote {
+            mut spec, revision, ..
+        } = self.require_remote(&args.remote).await?;
+        let tenant = self.require_tenant(&args.tenant).await?;
+        if tenant.id != args.tenant_id {
+            return Err(Object::new(Kind::Tenant, &args.tenant).wrong_state("was replaced meanwhile"));
+        }
+        spec.tenants.insert(args.tenant.clone());
+        let granted = self.change_remote(&spec, revision).await?;
+        match &args.from {
+            Some(from) if self.inherit_backups(tenant, from).await? => Ok(Outcome::Changed),
+            _ => Ok(granted),
+        }
+    }
+
+    /// Revokes a tenant's grant of one remote, or of all.
+    pub(crate) async fn revoke_remotes(&mut self, tenant: &str, only: Option<&str>) -> ApplyResult<()> {
         for Remote { mut spec, .. } in remotes(self.conn).await? {
-            if spec.tenants.remove(tenant) {
+            if only.is_none_or(|name| name == spec.name) && spec.tenants.remove(tenant) {
                 self.write_remote(&spec).await?;
             }
         }
@@ -222,6 +250,7 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.clear_backup_damage(name, None).await?;
+        self.run(FORGET_DELETED_BACKUPS, name).await?;
         for statement in [FORGET_REMOTE, DELETE_REMOTE] {
             self.run(statement, name).await?;
         }

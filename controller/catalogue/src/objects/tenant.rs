@@ -2,25 +2,32 @@
 //!
 //! Quotas are checked here because commands are applied one at a time, so concurrent requests cannot exceed them.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
+use stor_backup::Description;
 
 use crate::Time;
-use crate::context::{Apply, ApplyResult, count, expect_revision};
+use crate::context::{Apply, ApplyError, ApplyResult, count, expect_revision};
 use crate::db::{Json, Loading, Result, json, query, statements};
+use crate::feature_version::GRANTED_ACCESS;
 use crate::objects::enrollment::DELETE_TENANT_JOIN_TOKENS;
+use crate::objects::expendable::Part;
 use crate::objects::node::Node;
 use crate::objects::volume::{Placement, RateLimits, Volume};
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
     TENANTS = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
+        t.id, (SELECT id FROM cluster) AS cluster, t.inherited, \
         t.ceiling, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
         (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
         FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
         LEFT JOIN totals s ON s.kind = 'snapshots' AND s.name = t.name WHERE t.name > ? ORDER BY t.name LIMIT ?";
     TENANT = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
+        t.id, (SELECT id FROM cluster) AS cluster, t.inherited, \
         t.ceiling, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
         (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
         FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
@@ -28,6 +35,13 @@ statements! {
     SET_TENANT = "INSERT INTO tenants (name, pools, most_bytes, most_volumes, most_snapshots, created, revision) VALUES (?, ?, ?, ?, ?, ?, ?) \
         ON CONFLICT (name) DO UPDATE SET pools = excluded.pools, most_bytes = excluded.most_bytes, \
         most_volumes = excluded.most_volumes, most_snapshots = excluded.most_snapshots, revision = excluded.revision";
+    /// No other entry of a timeline has the same index.
+    SET_TENANT_ID = "UPDATE tenants SET id = (SELECT COALESCE(history, id) FROM cluster) || '@' || ?2, inherited = '[]' \
+        WHERE name = ?1";
+    SET_INHERITED = "UPDATE tenants SET inherited = ?, revision = ? WHERE name = ?";
+    PREFIX_OWNER = "SELECT name FROM tenants WHERE name IN (SELECT value FROM json_each(?)) \
+        ORDER BY length(name) DESC LIMIT 1";
+    DELETE_TENANT_JOBS = "DELETE FROM backup_jobs WHERE tenant = ? AND ended IS NOT NULL";
     DELETE_TENANT = "DELETE FROM tenants WHERE name = ?";
     DELETE_TENANT_TOKENS = "DELETE FROM api_tokens WHERE tenant = ?";
 }
@@ -37,6 +51,12 @@ statements! {
 pub struct Tenant {
     /// The tenant's quotas and allowed pools.
     pub spec: StoredTenantSpec,
+    /// Tells it from every other tenant of its name, in any cluster. Its backups carry it.
+    pub id: String,
+    /// It is older than the IDs, and so keeps all backups under its name that have none.
+    pub predates_ids: bool,
+    /// The IDs of the other tenants whose backups it was handed.
+    pub inherited: BTreeSet<String>,
     /// The I/O ceiling for each of its volumes.
     pub ceiling: RateLimits,
     /// Number of volumes.
@@ -56,9 +76,14 @@ pub struct Tenant {
 
 impl FromRow<'_, SqliteRow> for Tenant {
     fn from_row(row: &SqliteRow) -> Result<Self> {
+        let (name, id): (String, Option<String>) = (row.try_get("name")?, row.try_get("id")?);
+        let cluster: Option<String> = row.try_get("cluster")?;
         Ok(Self {
+            predates_ids: id.is_none(),
+            id: id.unwrap_or_else(|| first_id(&cluster.unwrap_or_default(), &name)),
+            inherited: json(row, "inherited")?,
             spec: StoredTenantSpec {
-                name: row.try_get("name")?,
+                name,
                 pools: json(row, "pools")?,
                 max_bytes: row.try_get("most_bytes")?,
                 max_volumes: row.try_get("most_volumes")?,
@@ -75,7 +100,25 @@ impl FromRow<'_, SqliteRow> for Tenant {
     }
 }
 
+/// The ID of a tenant that is older than the IDs.
+fn first_id(cluster: &str, name: &str) -> String {
+    format!("{cluster}/{name}")
+}
+
+/// The ID of the tenant that has made a backup.
+pub fn maker_of(backup: &Description) -> Option<String> {
+    let name = backup.backup.tenant.as_ref()?;
+    Some((backup.tenant_id.clone()).unwrap_or_else(|| first_id(&backup.cluster_id.to_string(), name)))
+}
+
 impl Tenant {
+    /// Whether the backup is this tenant's. Its name alone does not decide that.
+    pub fn owns(&self, backup: &Description) -> bool {
+        backup.backup.tenant.as_ref() == Some(&self.spec.name)
+            && (self.predates_ids && backup.tenant_id.is_none()
+                || maker_of(backup).is_some_and(|id| id == self.id || self.inherited.contains(&id)))
+    }
+
     /// Describes the violation if `additional` snapshots would exceed the quota. Returns `None` if they fit.
     pub fn snapshot_quota_violation(&self, additional: u64) -> Option<String> {
         let quota = self.spec.max_snapshots.unwrap_or(u64::MAX);
@@ -164,7 +207,44 @@ pub fn tenants<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -
     query(TENANTS, (after, limit)).all(conn)
 }
 
+/// Whether `name` begins with the name of another tenant than `own` and a dot. The longest such name counts.
+pub async fn has_foreign_prefix(conn: &mut SqliteConnection, own: &str, name: &str) -> Result<bool> {
+    let prefixes: Vec<_> = name
+        .match_indices('.')
+        .filter_map(|(at, _)| name.get(..at))
+        .collect();
+    let owner: Option<String> = query(PREFIX_OWNER, Json(prefixes)).optional_value(conn).await?;
+    Ok(owner.is_some_and(|owner| owner != own))
+}
+
+/// Why a tenant cannot use a name for which [`has_foreign_prefix`] holds.
+pub const FOREIGN_PREFIX: &str = "cannot have this name, because it begins with that of another tenant";
+
 impl Apply<'_> {
+    /// Whether `name` is reserved for another tenant than `own`.
+    pub(crate) async fn is_reserved(&mut self, own: Option<&str>, name: &str) -> ApplyResult<bool> {
+        match own.filter(|_| self.feature_version >= GRANTED_ACCESS) {
+            Some(own) => Ok(has_foreign_prefix(self.conn, own, name).await?),
+            None => Ok(false),
+        }
+    }
+
+    /// Gives a tenant the backups that carry the ID `from`. Returns `false` if it has them.
+    pub(crate) async fn inherit_backups(&mut self, mut tenant: Tenant, from: &str) -> ApplyResult<bool> {
+        if tenant.id == from || !tenant.inherited.insert(from.to_owned()) {
+            return Ok(false);
+        }
+        if !self.dry_run {
+            let name = &tenant.spec.name;
+            self.run(SET_INHERITED, (Json(&tenant.inherited), self.index, name))
+                .await?;
+            let message = format!("The tenant was handed the backups of the tenant with the ID {from}.");
+            self.info("backups-handed-over", &Object::new(Kind::Tenant, name), &message)
+                .await?;
+        }
+        Ok(true)
+    }
+
     pub(crate) async fn create_tenant(&mut self, spec: &StoredTenantSpec) -> ApplyResult {
         let object = Object::new(Kind::Tenant, &spec.name);
         if let Some(found) = tenant(self.conn, &spec.name).await? {
@@ -177,6 +257,9 @@ impl Apply<'_> {
             return Ok(Outcome::Created);
         }
         self.store_tenant(spec).await?;
+        if self.feature_version >= GRANTED_ACCESS {
+            self.run(SET_TENANT_ID, (&spec.name, self.index)).await?;
+        }
         self.info("tenant-created", &object, "The tenant was created.")
             .await?;
         Ok(Outcome::Created)
@@ -229,17 +312,41 @@ impl Apply<'_> {
             let trash = self.mention_trash(name).await?;
             return Err(object.in_use(format!("it has {}{trash}", count(number, noun))));
         }
+        self.give_up_all(Part::Tenant(name), format!("{object} was deleted"))
+            .await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        for statement in [DELETE_TENANT, DELETE_TENANT_TOKENS, DELETE_TENANT_JOIN_TOKENS] {
-            self.run(statement, name).await?;
-        }
-        self.unmap_tenant(name).await?;
-        self.revoke_remotes(name).await?;
+        self.run(DELETE_TENANT, name).await?;
+        self.end_access_of(name).await?;
         let message = "The tenant was deleted and its tokens were revoked.";
         self.info("tenant-deleted", &object, message).await?;
         Ok(Outcome::Changed)
+    }
+
+    /// Repeats the deletion of a tenant in a restored catalogue. One that still has objects there keeps only its name.
+    pub(crate) async fn delete_tenant_again(&mut self, name: &str) -> ApplyResult<()> {
+        match self.delete_tenant(name, None).await {
+            Err(ApplyError::Rejected(_)) => {
+                self.run(SET_TENANT_ID, (name, self.index)).await?;
+                self.end_access_of(name).await
+            }
+            deleted => deleted.map(drop),
+        }
+    }
+
+    async fn end_access_of(&mut self, name: &str) -> ApplyResult<()> {
+        for statement in [DELETE_TENANT_TOKENS, DELETE_TENANT_JOIN_TOKENS] {
+            self.run(statement, name).await?;
+        }
+        // All these would otherwise pass to a later tenant of its name.
+        self.unmap(|mapping| mapping.tenant.as_deref() == Some(name))
+            .await?;
+        self.revoke_remotes(name, None).await?;
+        if self.feature_version >= GRANTED_ACCESS {
+            self.run(DELETE_TENANT_JOBS, name).await?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn require_tenant(&mut self, name: &str) -> ApplyResult<Tenant> {

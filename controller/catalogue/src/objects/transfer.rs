@@ -12,7 +12,6 @@ use uuid::Uuid;
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, Result, optional, query, statements, uuid};
-use crate::feature_version::VOLUME_FORMATS;
 use crate::objects::snapshot::{self, NewSnapshot};
 use crate::objects::volume::{self, Intent, NewVolume, Volume, VolumePhase};
 use crate::outcome::{Kind, Object, Outcome};
@@ -118,7 +117,6 @@ pub fn transfers(conn: &mut SqliteConnection) -> Loading<'_, Vec<Transfer>> {
 impl Apply<'_> {
     pub(crate) async fn start_import(&mut self, id: Uuid, new: &NewVolume) -> ApplyResult {
         let object = Object::new(Kind::Volume, &new.name);
-        self.require_feature_version(VOLUME_FORMATS, &object)?;
         if self.is_started(id, &new.name).await? {
             return Ok(Outcome::Unchanged);
         }
@@ -153,7 +151,6 @@ impl Apply<'_> {
         is_temporary: bool,
     ) -> ApplyResult {
         let object = Object::new(Kind::Volume, &source.volume);
-        self.require_feature_version(VOLUME_FORMATS, &object)?;
         if self.is_started(id, &source.volume).await? {
             return Ok(Outcome::Unchanged);
         }

@@ -122,16 +122,6 @@ async fn annotation_write_is_a_compare_and_set() {
 }
 
 #[tokio::test]
-async fn annotation_needs_every_controller_upgraded() {
-    let mut c = Catalogue::new().await;
-    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    for action in [set(Cluster, "x", "", 0), delete(Cluster, "x")] {
-        let rejected = c.run(action).await.unwrap_err();
-        assert!(rejected.to_string().contains("upgraded"), "{rejected}");
-    }
-}
-
-#[tokio::test]
 async fn annotation_belongs_to_the_owner_of_the_volume() {
     let mut c = with_tenants().await;
     let (a, b) = (Some("a"), Some("b"));

@@ -134,21 +134,3 @@ async fn unreadable_sector_does_not_block_a_replica_move() {
     complete_unrepaired(&mut c, unreadable).await;
     row(c.run(move_action).await);
 }
-
-#[tokio::test]
-async fn previous_feature_version_keeps_the_old_mismatch_rules() {
-    let (mut c, move_action) = scrubbed().await;
-    let id = Uuid::from_u128(5);
-    c.run(Action::InitCluster { id }).await.unwrap();
-    let to = feature_version::ORDERED_REPLACEMENT;
-    c.run(Action::RaiseFeatureVersion { to }).await.unwrap();
-    complete_unrepaired(&mut c, mismatch()).await;
-    assert_rejected(
-        &mut c,
-        &move_action,
-        "differ (1 in its last scrub), and a further copy",
-    )
-    .await;
-    begin(&mut c, None).await;
-    row(c.run(move_action).await);
-}

@@ -6,7 +6,6 @@ use crate::engine_rollout::{
     AbortEngineUpgrade, AdvanceEngineRollout, ChangeEnd, ChangeState, NewRollout, RolloutPhase,
     RolloutSettings, RolloutStep, changes, changing_on, rollout,
 };
-use crate::feature_version::CLASS_TIMEOUTS;
 use crate::volume::changes;
 
 fn new(scope: &str) -> NewRollout {
@@ -76,19 +75,6 @@ async fn abort_rolls_back_every_started_change_and_no_other() {
     let left = changes(&mut c.conn).await.unwrap();
     let left: Vec<_> = left.iter().map(|one| (one.node.as_str(), one.state)).collect();
     assert_eq!(left, [("k1", ChangeState::Pending), ("s1", ChangeState::Pending)]);
-    assert!(matches!(
-        c.run(Action::UpgradeEngines(new(""))).await,
-        Err(Rejected::State { .. })
-    ));
-}
-
-#[tokio::test]
-async fn rollout_requires_all_controllers_to_be_upgraded() {
-    let mut c = attached().await;
-    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    c.run(Action::RaiseFeatureVersion { to: CLASS_TIMEOUTS })
-        .await
-        .unwrap();
     assert!(matches!(
         c.run(Action::UpgradeEngines(new(""))).await,
         Err(Rejected::State { .. })

@@ -137,8 +137,7 @@ async fn revoked(c: &mut Catalogue) -> Vec<String> {
 #[tokio::test]
 async fn keys_of_deleted_or_replaced_nodes_are_revoked() {
     let mut c = cluster().await;
-    let id = Uuid::from_u128(77);
-    c.run(Action::InitCluster { id }).await.unwrap();
+    c.init(Uuid::from_u128(77)).await;
     for (token_id, name, key_number) in [("t1", "k1", 1), ("t2", "s1", 2), ("t3", "s1", 3)] {
         c.run(token(token_id, "node", name)).await.unwrap();
         c.run(join(token_id, "node", name, &key(key_number)))
@@ -167,6 +166,8 @@ async fn keys_of_deleted_or_replaced_nodes_are_revoked() {
     assert_eq!(c.run(keys()).await, Ok(Outcome::Unchanged));
     let begin_timeline = |id| {
         Action::BeginTimeline(NewTimeline {
+            holds_access: false,
+            first_number: None,
             holds_requests: true,
             id: Uuid::from_u128(id),
             backup_index: 9,

@@ -38,6 +38,14 @@ impl Catalogue {
         }
     }
 
+    /// Gives the cluster its ID and the newest feature version.
+    pub(crate) async fn init(&mut self, id: Uuid) {
+        let to = stor_catalogue::feature_version::NEWEST;
+        for action in [Action::InitCluster { id }, Action::RaiseFeatureVersion { to }] {
+            self.run(action).await.unwrap();
+        }
+    }
+
     pub(crate) async fn run(&mut self, action: Action) -> Reply {
         // A dry run must predict success or rejection correctly, and must not write.
         let before = dump(&mut self.conn, nothing).await;
@@ -84,12 +92,13 @@ impl Catalogue {
 
 /// Compares the totals that triggers maintain with a full recomputation.
 pub(crate) async fn assert_totals_are_exact(conn: &mut SqliteConnection) {
-    let differences = "WITH v AS (SELECT *, MAX(size, COALESCE(grow_to, 0)) AS bytes FROM volumes), \
+    let differences = "WITH v AS (SELECT *, MAX(size, COALESCE(grow_to, 0)) AS bytes FROM volumes \
+        WHERE expendable = 0), \
         exact AS (SELECT r.node, r.pool, COUNT(*), COALESCE(SUM(bytes) FILTER (WHERE r.lost = 0), 0) \
         FROM replicas r JOIN v ON v.id = r.volume GROUP BY 1, 2 \
         UNION SELECT 'class', class, COUNT(*), 0 FROM v WHERE class NOTNULL GROUP BY 2 \
         UNION SELECT 'tenant', tenant, COUNT(*), SUM(bytes) FROM v WHERE tenant NOTNULL GROUP BY 2 \
-        UNION SELECT 'snapshots', tenant, COUNT(*), 0 FROM snapshots WHERE tenant NOTNULL GROUP BY 2 \
+        UNION SELECT 'snapshots', tenant, COUNT(*), 0 FROM snapshots WHERE tenant NOTNULL AND expendable = 0 GROUP BY 2 \
         UNION SELECT 'annotations', COALESCE(tenant, ''), COUNT(*), SUM(bytes) FROM annotations GROUP BY 2 \
         UNION SELECT 'audit', '', COUNT(*), 0 FROM audit GROUP BY 2), \
         kept AS (SELECT * FROM pool_totals UNION SELECT * FROM totals) \
@@ -331,6 +340,7 @@ pub(crate) fn back(expect: u64, lineage: u128, copies: &[u32]) -> Action {
         lineage: Lineage(Uuid::from_u128(lineage)),
         sources: copies.iter().copied().map(ReplicaId).collect(),
         keep_previous: true,
+        keep_seconds: 0,
         check: Vec::new(),
     })
 }

@@ -29,6 +29,7 @@ use crate::volume::{DeleteVolume, ForcedDelete, NewVolume, StoredVolumeSpec, Vol
 mod annotations;
 mod audit_log;
 mod clones;
+mod conversion;
 mod divergent_replicas;
 mod dump;
 mod engine_rollout;
@@ -46,6 +47,7 @@ mod pool_failure;
 mod replicas;
 mod resize_cancel;
 mod restores;
+mod revocation;
 mod rollback;
 mod scale;
 mod schedules;
@@ -170,12 +172,7 @@ async fn signing_key_changes_update_every_nodes_desired_state() {
 #[tokio::test]
 async fn replaying_the_log_produces_the_same_database() {
     let mut c = with_volume().await;
-    c.run(Action::InitCluster {
-        id: Uuid::from_u128(5),
-    })
-    .await
-    .unwrap();
-    c.run(Action::RaiseFeatureVersion { to: NEWEST }).await.unwrap();
+    c.init(Uuid::from_u128(5)).await;
     c.run(add_signer(1, 7)).await.unwrap();
     c.run(add_signer(1, 8)).await.unwrap();
     c.run(Action::RetireSigningKeys { controller: 1 }).await.unwrap();

@@ -7,8 +7,7 @@ use crate::node::{ExpireNode, NodeConnection, NodeReported, ReportedNodeInfo};
 
 async fn with_tenant() -> Catalogue {
     let mut c = with_volume().await;
-    let id = Uuid::from_u128(77);
-    c.run(Action::InitCluster { id }).await.unwrap();
+    c.init(Uuid::from_u128(77)).await;
     c.run(Action::CreateTenant(tenant("t"))).await.unwrap();
     let token = NewToken {
         id: "t".into(),
@@ -21,10 +20,6 @@ async fn with_tenant() -> Catalogue {
     };
     c.run(Action::AddToken(token)).await.unwrap();
     c
-}
-
-async fn upgrade(c: &mut Catalogue) {
-    c.run(Action::RaiseFeatureVersion { to: NEWEST }).await.unwrap();
 }
 
 /// Joins with the key `name`, connects and disconnects. Returns the command that expires the node.
@@ -69,14 +64,6 @@ async fn visit(c: &mut Catalogue, name: &str, rejoins: bool) -> Action {
 #[tokio::test]
 async fn only_an_unused_offline_node_that_can_rejoin_expires() {
     let mut c = with_tenant().await;
-    let during_upgrade = visit(&mut c, "w1", true).await;
-    assert!(matches!(
-        c.run(during_upgrade.clone()).await,
-        Err(Rejected::State { .. })
-    ));
-    upgrade(&mut c).await;
-    assert!(matches!(c.run(during_upgrade).await, Err(Rejected::State { .. })));
-
     let outdated = visit(&mut c, "w1", true).await;
     let expire = visit(&mut c, "w1", true).await;
     assert!(matches!(c.run(outdated).await, Err(Rejected::State { .. })));
@@ -84,8 +71,8 @@ async fn only_an_unused_offline_node_that_can_rejoin_expires() {
     assert_eq!(node::node(&mut c.conn, "w1").await.unwrap(), None);
     assert!(ca::is_revoked(&mut c.conn, "w1").await.unwrap());
 
-    let old_release = visit(&mut c, "w2", false).await;
-    assert!(matches!(c.run(old_release).await, Err(Rejected::State { .. })));
+    let cannot_rejoin = visit(&mut c, "w2", false).await;
+    assert!(matches!(c.run(cannot_rejoin).await, Err(Rejected::State { .. })));
 
     let in_use = visit(&mut c, "w3", true).await;
     c.conn.execute("UPDATE volumes SET owner = 'w3'").await.unwrap();
@@ -95,7 +82,6 @@ async fn only_an_unused_offline_node_that_can_rejoin_expires() {
 #[tokio::test]
 async fn keys_of_expired_nodes_do_not_accumulate() {
     let mut c = with_tenant().await;
-    upgrade(&mut c).await;
     let expire = visit(&mut c, "w1", true).await;
     let keys = format!(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n WHERE i < {MAX_EXPIRED_KEYS}) \

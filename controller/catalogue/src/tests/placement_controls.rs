@@ -4,7 +4,6 @@ use super::fixture::{GIB, attach, observed, row, volume, with_volume};
 use super::replicas::{add, place_on_s3, with_third_node};
 use super::*;
 use crate::class::{ChangeClass, ClassTimeouts, DeleteClass, StoredClassSpec};
-use crate::feature_version::{CLASS_TIMEOUTS, FAULT_RECOVERY};
 use crate::node::CordonNode;
 use crate::volume::{ChangeVolumeClass, ReplicaCount, ResizeVolume, SetMinInSync, SetReplicaCount};
 
@@ -156,28 +155,6 @@ async fn volume_keeps_its_rules_until_the_changed_class_is_applied() {
     assert_eq!(c.run(apply()).await, Ok(Outcome::Unchanged));
 }
 
-#[tokio::test]
-async fn placement_controls_require_all_controllers_to_be_upgraded() {
-    let mut c = with_volume().await;
-    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    c.run(Action::RaiseFeatureVersion { to: FAULT_RECOVERY })
-        .await
-        .unwrap();
-    c.run(Action::CreateClass(gold(2, None))).await.unwrap();
-    for action in [cordon("s1", true), count(1, 1), change_class(gold(3, None))] {
-        let rejected = c.run(action).await.unwrap_err().to_string();
-        assert!(rejected.contains("every controller is upgraded"), "{rejected}");
-    }
-    let set = Action::SetMinInSync(SetMinInSync {
-        name: "v1".into(),
-        expect: None,
-        min: 2,
-        explicit: true,
-    });
-    c.run(set).await.unwrap();
-    assert_eq!(c.volume("v1").await.min_in_sync_policy.explicit, None);
-}
-
 fn gold_with_silence(silence_ms: u32) -> StoredClassSpec {
     let mut spec = gold(2, None);
     spec.timeouts.silence_ms = Some(silence_ms);
@@ -211,30 +188,5 @@ async fn every_change_of_timeouts_reaches_the_attached_volume() {
             (expected, None)
         );
         assert_eq!(c.desired("k1").await, c.index, "the engine must be notified");
-    }
-}
-
-#[tokio::test]
-async fn timeouts_require_all_controllers_to_be_upgraded() {
-    let mut c = with_volume().await;
-    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    let to = CLASS_TIMEOUTS - 1;
-    c.run(Action::RaiseFeatureVersion { to }).await.unwrap();
-    c.run(Action::CreateClass(gold(2, None))).await.unwrap();
-    let spec = gold_with_silence(1000);
-    for action in [Action::CreateClass(spec.clone()), change_class(spec)] {
-        let rejected = c.run(action).await.unwrap_err().to_string();
-        assert!(rejected.contains("every controller is upgraded"), "{rejected}");
-    }
-}
-
-#[test]
-fn class_with_locality_is_kept_from_older_controllers() {
-    let spec = StoredClassSpec {
-        locality: true,
-        ..gold(2, None)
-    };
-    for action in [Action::CreateClass(spec.clone()), change_class(spec)] {
-        assert_eq!(action.required_version(), feature_version::LOCALITY);
     }
 }

@@ -2,7 +2,6 @@
 
 use super::fixture::{GIB, attached, change_of, id, of, pool_spec, view, with_snapshot, with_volume};
 use super::*;
-use crate::feature_version::PERSISTENT_MISMATCHES;
 use crate::node::NodeConnection;
 use crate::pool::{PoolFailure, PoolsObserved, ReplacePool, conditions, lost_replicas};
 use crate::replica::PlaceReplica;
@@ -113,21 +112,6 @@ async fn replacing_pool_with_last_good_replica_requires_force() {
     assert_eq!(c.run(replace("s1", 4, true)).await, Ok(Outcome::Changed));
     let members: Vec<_> = c.volume("v1").await.row.in_sync().collect();
     assert_eq!(members, [ReplicaId(0)], "the stale replica is not promoted");
-}
-
-#[tokio::test]
-async fn pool_replacement_requires_all_controllers_to_be_upgraded() {
-    let mut c = with_volume().await;
-    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    c.run(Action::RaiseFeatureVersion {
-        to: PERSISTENT_MISMATCHES,
-    })
-    .await
-    .unwrap();
-    assert!(matches!(
-        c.run(replace("s1", 4, false)).await,
-        Err(Rejected::State { .. })
-    ));
 }
 
 #[tokio::test]

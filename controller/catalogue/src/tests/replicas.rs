@@ -162,15 +162,6 @@ async fn replica_move_never_reduces_the_in_sync_count() {
 }
 
 #[tokio::test]
-async fn addition_marks_the_replaced_replica_at_earlier_feature_versions() {
-    let mut c = with_move_in_progress().await;
-    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    let to = feature_version::DATA_GUARDS - 1;
-    c.run(Action::RaiseFeatureVersion { to }).await.unwrap();
-    assert!(row(c.run(add(2, 0)).await).replicas[&ReplicaId(0)].pending_removal);
-}
-
-#[tokio::test]
 async fn ejected_move_source_is_removed_when_its_replacement_joins() {
     let mut c = with_move_in_progress().await;
     row(c.run(remove(0, 0, EjectReason::Unreachable)).await);
@@ -232,32 +223,6 @@ async fn node_holds_at_most_one_replica_of_a_volume() {
             "{second:?}"
         );
     }
-}
-
-#[tokio::test]
-async fn old_apply_rules_hold_until_feature_version_is_raised() {
-    let mut c = with_move_in_progress().await;
-    let init = Action::InitCluster {
-        id: Uuid::from_u128(5),
-    };
-    c.run(init).await.unwrap();
-    row(c.run(remove(1, 0, EjectReason::Unreachable)).await);
-    row(c.run(add(2, 1)).await);
-    assert_eq!(
-        replicas(&mut c).await[0],
-        replica_state(0, "s1", true, true),
-        "the old rule must still apply"
-    );
-    let raise = Action::RaiseFeatureVersion { to: NEWEST };
-    assert_eq!(c.run(raise.clone()).await, Ok(Outcome::Changed));
-    assert_eq!(c.run(raise).await, Ok(Outcome::Unchanged));
-    let events = event::events(&mut c.conn, 0, 100).await.unwrap();
-    assert!(
-        events.iter().any(|event| event.kind == "upgrade-finished"),
-        "{events:?}"
-    );
-    row(c.run(remove(2, 2, EjectReason::Unreachable)).await);
-    assert_eq!(replicas(&mut c).await[0], replica_state(0, "s1", true, false));
 }
 
 #[tokio::test]

@@ -2,7 +2,6 @@
 
 use super::fixture::{GIB, id, with_volume};
 use super::*;
-use crate::feature_version::PERSISTENT_MISMATCHES;
 use crate::volume::{CancelResize, GrowVolume, ResizeVolume};
 
 fn resize(gib: u64) -> Action {
@@ -70,24 +69,4 @@ async fn smaller_resize_target_requires_cancelling_first() {
         volume::cancelled_sizes(&mut c.conn).await.unwrap()["v1"],
         40 * GIB
     );
-}
-
-#[tokio::test]
-async fn resize_cancellation_requires_all_controllers_to_be_upgraded() {
-    let mut c = with_volume().await;
-    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    c.run(Action::RaiseFeatureVersion {
-        to: PERSISTENT_MISMATCHES,
-    })
-    .await
-    .unwrap();
-    c.run(resize(40)).await.unwrap();
-    assert!(matches!(
-        c.run(resize(20)).await,
-        Err(Rejected::View {
-            rejection: Rejection::CannotShrink { .. },
-            ..
-        })
-    ));
-    assert!(matches!(c.run(cancel()).await, Err(Rejected::State { .. })));
 }

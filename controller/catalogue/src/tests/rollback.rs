@@ -20,6 +20,7 @@ async fn rollback_creates_new_replicas_with_a_new_lineage() {
             lineage: Lineage(Uuid::from_u128(77)),
             sources: copies.iter().copied().map(ReplicaId).collect(),
             keep_previous: false,
+            keep_seconds: 0,
             check: Vec::new(),
         })
     };
@@ -75,6 +76,7 @@ async fn rollback_creates_new_replicas_with_a_new_lineage() {
         lineage: Lineage(Uuid::from_u128(78)),
         sources: vec![ReplicaId(0)],
         keep_previous: true,
+        keep_seconds: 0,
         check: Vec::new(),
     });
     assert!(
@@ -117,6 +119,7 @@ async fn rollback_does_not_reuse_ids_of_removed_replicas() {
         lineage: Lineage(Uuid::from_u128(77)),
         sources: vec![ReplicaId(0)],
         keep_previous: true,
+        keep_seconds: 0,
         check: Vec::new(),
     });
     assert_eq!(c.run(roll_back).await, Ok(Outcome::Changed));
@@ -168,6 +171,7 @@ async fn rollback_of_a_grown_volume_keeps_its_size() {
             lineage: Lineage(Uuid::from_u128(lineage)),
             sources: vec![ReplicaId(0)],
             keep_previous: true,
+            keep_seconds: 0,
             check: Vec::new(),
         })
     };

@@ -5,7 +5,6 @@ use stor_replication::ids::SnapshotId;
 
 use super::fixture::{attached, create_snapshots, of, ready, snap, view};
 use super::*;
-use crate::feature_version::SCHEDULES;
 use crate::schedule::{
     CreateSchedule, DeleteSchedule, PruneSnapshots, Retention, RunBatch, ScheduleRun, StartScheduleRun,
     StoredScheduleSpec, Target,
@@ -111,7 +110,7 @@ async fn execute(c: &mut Catalogue, statement: &'static str) {
 }
 
 #[tokio::test]
-async fn creation_is_idempotent_and_needs_its_target_and_the_feature_version() {
+async fn creation_is_idempotent_and_needs_its_target() {
     let mut c = scheduled().await;
     let other = Uuid::from_u128(71);
     assert_eq!(c.run(create(other, v1())).await, Ok(Outcome::Unchanged));
@@ -121,14 +120,6 @@ async fn creation_is_idempotent_and_needs_its_target_and_the_feature_version() {
     for action in [gold(), create(other, Target::Volume("v9".into())), delete()] {
         assert!(matches!(c.run(action).await, Err(Rejected::NotFound { .. })));
     }
-    c.run(Action::InitCluster { id: other }).await.unwrap();
-    c.run(Action::RaiseFeatureVersion { to: SCHEDULES - 1 })
-        .await
-        .unwrap();
-    assert!(matches!(
-        c.run(create(other, v1())).await,
-        Err(Rejected::State { .. })
-    ));
 }
 
 #[tokio::test]

@@ -276,12 +276,7 @@ async fn old_snapshot_replica_stays_until_every_replica_has_one() {
 async fn lost_snapshot_replica_is_removed_and_rebuilt() {
     use SnapshotReplicaPhase::{Creating, Deleting, Ready};
     let mut c = attached().await;
-    c.run(Action::InitCluster {
-        id: Uuid::from_u128(5),
-    })
-    .await
-    .unwrap();
-    c.run(Action::RaiseFeatureVersion { to: NEWEST }).await.unwrap();
+    c.init(Uuid::from_u128(5)).await;
     create_snapshot(&mut c, &[0, 1], 0).await;
     assert_eq!(
         c.run(lost("s1", 1)).await,
@@ -376,6 +371,8 @@ async fn snapshot_rebuild_may_have_ended_after_the_catalogue_backup() {
     add(&mut c, 1, 1).await;
     c.run(rebuild(1)).await.unwrap();
     let timeline = NewTimeline {
+        holds_access: false,
+        first_number: None,
         holds_requests: true,
         id: Uuid::from_u128(88),
         backup_index: 9,

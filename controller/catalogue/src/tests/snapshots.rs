@@ -275,6 +275,8 @@ async fn catalogue_restore_fails_pending_snapshot_but_keeps_its_replicas() {
     let mut c = attached().await;
     c.run(create_snapshots(1, "a", &[1])).await.unwrap();
     c.run(Action::BeginTimeline(NewTimeline {
+        holds_access: false,
+        first_number: None,
         holds_requests: true,
         id: Uuid::from_u128(88),
         backup_index: 9,

@@ -75,12 +75,3 @@ async fn source_network_selects_the_longest_match_unless_it_has_expired() {
     assert_eq!(token_for(&mut c, "10.1.1.2").await.unwrap(), "wide");
     assert_eq!(c.run(again).await, Ok(Outcome::Created));
 }
-
-#[tokio::test]
-async fn source_network_needs_every_controller_upgraded() {
-    let mut c = Catalogue::new().await;
-    c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
-    let rejected = c.run(add("a", &["10.0.0.0/8"], None)).await.unwrap_err();
-    assert!(rejected.to_string().contains("upgraded"), "{rejected}");
-    assert_eq!(c.run(add("a", &[], None)).await, Ok(Outcome::Created));
-}

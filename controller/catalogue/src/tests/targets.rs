@@ -11,7 +11,7 @@ use crate::replica::AcceptRollback;
 use crate::target::{AdvanceTarget, ChangeTarget, DeleteTarget, MoveTarget, StoredTargetSpec, TargetStep};
 use crate::volume::{DeferVolumeDeletion, DeleteVolume, DeleteVolumeAndSnapshots};
 
-fn spec(n: u8, secret: &str) -> StoredTargetSpec {
+pub(super) fn spec(n: u8, secret: &str) -> StoredTargetSpec {
     StoredTargetSpec {
         name: format!("t{n}"),
         volume: id(n.into()),

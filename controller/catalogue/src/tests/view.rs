@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::attachment::{ChangeSecondary, Purpose, SecondaryChange};
-use crate::feature_version::FAULT_RECOVERY;
 use crate::node::DeleteNode;
 
 #[tokio::test]
@@ -361,19 +360,9 @@ async fn attached_volumes_per_node_are_limited() {
 }
 
 #[tokio::test]
-async fn detach_stores_milestone_once_all_controllers_support_it() {
+async fn detach_stores_its_milestone_unless_it_has_none() {
     let mut c = with_volume().await;
-    c.run(Action::InitCluster {
-        id: Uuid::from_u128(5),
-    })
-    .await
-    .unwrap();
-    for (epoch, (version, reported, stored)) in (0..).zip([
-        (FAULT_RECOVERY - 1, 7, 0),
-        (FAULT_RECOVERY, 7, 7),
-        (FAULT_RECOVERY, 0, 7),
-    ]) {
-        c.run(Action::RaiseFeatureVersion { to: version }).await.unwrap();
+    for (epoch, (reported, stored)) in (0..).zip([(7, 7), (0, 7)]) {
         row(c.run(Action::Attach(attach(1, "k1", epoch))).await);
         let detach = Change::Detach {
             expect: Epoch(epoch + 1),

@@ -163,6 +163,8 @@ async fn catalogue_restore_marks_everything_as_initialized() {
     let mut c = with_volume().await;
     let snapshot = snapshot_of_unformatted(&mut c, false).await;
     let new = NewTimeline {
+        holds_access: false,
+        first_number: None,
         holds_requests: true,
         id: Uuid::from_u128(9),
         backup_index: 1,

@@ -20,6 +20,7 @@ pub struct Context {
     cluster: Arc<Cluster>,
     principal: By,
     has_committed: Arc<AtomicBool>,
+    confirmed: Option<Arc<str>>,
 }
 
 impl Context {
@@ -29,7 +30,18 @@ impl Context {
             cluster,
             principal,
             has_committed: Arc::default(),
+            confirmed: None,
         }
+    }
+
+    /// Binds the request to the consequences that its user has seen; see [`stor_api::objects::CONFIRMED_HEADER`].
+    pub fn confirm(&mut self, ids: &str) {
+        self.confirmed = Some(ids.into());
+    }
+
+    /// The IDs of those consequences, if the request is bound.
+    pub fn confirmed(&self) -> Option<&str> {
+        self.confirmed.as_deref()
     }
 
     /// Returns the shared state that belongs to no tenant: Raft, sessions, credentials and policy. Do not

@@ -111,17 +111,23 @@ impl Day {
     pub(crate) fn report(&self) -> ClusterHistory {
         let mut report = ClusterHistory::default();
         for (time, rates) in &self.io {
-            let mut sample = IoSample::default();
-            (sample.time, sample.rates) = (format!("{time:.0}"), rates.to_api());
+            let sample = IoSample {
+                time: format!("{time:.0}"),
+                rates: rates.to_api(),
+            };
             report.io.push(sample);
         }
         for (name, series) in &self.usage {
-            let mut pool = PoolHistory::default();
-            pool.name.clone_from(name);
+            let mut pool = PoolHistory {
+                name: name.clone(),
+                ..PoolHistory::default()
+            };
             for (time, used, capacity) in series {
-                let mut sample = UsageSample::default();
-                (sample.time, sample.used_bytes, sample.capacity_bytes) =
-                    (format!("{time:.0}"), *used, *capacity);
+                let sample = UsageSample {
+                    time: format!("{time:.0}"),
+                    used_bytes: *used,
+                    capacity_bytes: *capacity,
+                };
                 pool.usage.push(sample);
             }
             report.pools.push(pool);

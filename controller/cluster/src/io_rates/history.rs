@@ -123,18 +123,17 @@ impl IoHistory {
         }
         nodes.retain(|node, _| is_visible_node(node));
 
-        let sample = |(time, rates): (&String, &Rates)| {
-            let mut sample = IoSample::default();
-            sample.time.clone_from(time);
-            sample.rates = rates.to_api();
-            sample
+        let sample = |(time, rates): (&String, &Rates)| IoSample {
+            time: time.clone(),
+            rates: rates.to_api(),
         };
-        let mut report = IoReport::default();
-        report.total = totals.first().copied().unwrap_or_default().to_api();
-        report.history = self.times.iter().zip(&totals).rev().map(sample).collect();
-        report.volumes = busiest(volumes, limit);
-        report.nodes = busiest(nodes, limit);
-        report
+        IoReport {
+            total: totals.first().copied().unwrap_or_default().to_api(),
+            history: self.times.iter().zip(&totals).rev().map(sample).collect(),
+            volumes: busiest(volumes, limit),
+            nodes: busiest(nodes, limit),
+            ..IoReport::default()
+        }
     }
 }
 
@@ -142,11 +141,9 @@ impl IoHistory {
 fn busiest(by_name: BTreeMap<&str, Rates>, limit: usize) -> Vec<NamedIo> {
     let mut entries = Vec::from_iter(by_name);
     entries.sort_by(|(_, a), (_, b)| b.iops().total_cmp(&a.iops()));
-    let named = |(name, rates): (&str, Rates)| {
-        let mut named = NamedIo::default();
-        name.clone_into(&mut named.name);
-        named.rates = rates.to_api();
-        named
+    let named = |(name, rates): (&str, Rates)| NamedIo {
+        name: name.to_owned(),
+        rates: rates.to_api(),
     };
     entries.into_iter().take(limit).map(named).collect()
 }

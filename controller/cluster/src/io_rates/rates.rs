@@ -17,7 +17,7 @@ pub(crate) struct Rates {
 pub(super) struct Direction {
     pub(super) requests: f32,
     pub(super) bytes: f32,
-    /// The requests whose latency is known. An engine of release 0.1.0 does not measure it.
+    /// The requests whose latency is known. A status that would be too large omits it.
     pub(super) timed_requests: f32,
     /// The sum of their latencies.
     pub(super) latency_us: f32,
@@ -59,15 +59,15 @@ impl Rates {
     }
 
     pub(super) fn to_api(self) -> IoRates {
-        let mut rates = IoRates::default();
-        rates.read_iops = self.read.requests.into();
-        rates.write_iops = self.write.requests.into();
-        rates.read_bytes_per_second = self.read.bytes.into();
-        rates.write_bytes_per_second = self.write.bytes.into();
-        rates.read_latency_seconds = self.read.mean_latency_seconds();
-        rates.write_latency_seconds = self.write.mean_latency_seconds();
-        rates.errors_per_second = self.errors.into();
-        rates
+        IoRates {
+            read_iops: self.read.requests.into(),
+            write_iops: self.write.requests.into(),
+            read_bytes_per_second: self.read.bytes.into(),
+            write_bytes_per_second: self.write.bytes.into(),
+            read_latency_seconds: self.read.mean_latency_seconds(),
+            write_latency_seconds: self.write.mean_latency_seconds(),
+            errors_per_second: self.errors.into(),
+        }
     }
 }
 

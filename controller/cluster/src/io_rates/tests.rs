@@ -38,8 +38,8 @@ fn volume(number: u128, nodes: &[&str]) -> Volume {
     row
 }
 
-/// An engine of release 0.1.0 that has executed `writes` writes of 4 KiB.
-fn old_engine(volume: u128, writes: u64) -> EngineStatus {
+/// An engine whose status omits the latencies, and that has executed `writes` writes of 4 KiB.
+fn unmeasured(volume: u128, writes: u64) -> EngineStatus {
     EngineStatus {
         volume_id: Uuid::from_u128(volume).to_string(),
         epoch: 1,
@@ -61,7 +61,7 @@ fn engine(volume: u128, writes: u64) -> EngineStatus {
         Some(LatencyHistogram { buckets, sum_us })
     };
     // The released counters also include forwarded requests.
-    let mut engine = old_engine(volume, writes * 2);
+    let mut engine = unmeasured(volume, writes * 2);
     let counters = engine.counters.as_mut().unwrap();
     (counters.read_latency, counters.write_latency) = (histogram(0), histogram(writes));
     counters.client_written_bytes = writes * 4096;
@@ -161,13 +161,13 @@ fn restarts_and_silence_cause_no_spikes() {
         "back online"
     );
     assert_eq!(
-        leader.sample([("k1", vec![old_engine(1, 180_000)])]),
+        leader.sample([("k1", vec![unmeasured(1, 180_000)])]),
         0.0,
         "histograms omitted"
     );
     let successor = EngineStatus {
         epoch: 2,
-        ..old_engine(1, 900_000)
+        ..unmeasured(1, 900_000)
     };
     assert_eq!(leader.sample([("k1", vec![successor])]), 0.0, "new epoch");
 }
@@ -176,8 +176,8 @@ fn restarts_and_silence_cause_no_spikes() {
 fn forwarded_requests_count_once() {
     let mut leader = Leader::new(vec![volume(1, &["k1", "k2"])]);
     let mut sample = |primary, secondary| leader.sample([("k1", vec![primary]), ("k2", vec![secondary])]);
-    sample(old_engine(1, 0), engine(1, 0));
-    assert_eq!(sample(old_engine(1, 90), engine(1, 60)), 30.0);
+    sample(unmeasured(1, 0), engine(1, 0));
+    assert_eq!(sample(unmeasured(1, 90), engine(1, 60)), 30.0);
     sample(engine(1, 0), engine(1, 60));
     assert_eq!(sample(engine(1, 30), engine(1, 120)), 30.0);
     let report = leader.report();

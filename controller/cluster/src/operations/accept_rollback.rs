@@ -1,10 +1,9 @@
 //! Choice of the replica to continue from when none with every write is left: one that was rolled back, or a stale one.
 
-use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::node::{self, EvacuationMode};
 use stor_catalogue::replica::{self, AcceptRollback};
 use stor_catalogue::volume::Volume;
-use stor_catalogue::{Action, Time, cluster};
+use stor_catalogue::{Action, Time};
 use stor_decisions::observed::failures::is_unusable;
 use stor_decisions::verdict::is_rolled_back;
 use stor_replication::ids::ReplicaId;
@@ -93,12 +92,6 @@ async fn require_final_loss(view: &mut ReadView, volume: &Volume) -> Result<()> 
             title, detail, remedy,
         )))
     };
-    if cluster::feature_version(view.rows()).await? < DATA_GUARDS {
-        return refuse(
-            "A controller is too old.".into(),
-            "upgrade every controller".into(),
-        );
-    }
     for id in volume.row.in_sync() {
         let name = node_of(volume, id);
         let node = node::node(view.rows(), name).await?;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use stor_api::name;
-use stor_api::objects::AdoptionRequest;
 use stor_api::objects::ConsequenceKind::DeletesData;
+use stor_api::objects::VolumeAdoption;
 use stor_catalogue::Action;
 use stor_catalogue::node::{self, Node};
 use stor_catalogue::volume::{self, Volume};
@@ -52,7 +52,7 @@ pub(super) async fn has_no_data(view: &mut ReadView, row: &Volume) -> Result<boo
 pub fn adopt<'a>(
     ctx: &'a Context,
     name: &'a str,
-    spec: &'a AdoptionRequest,
+    spec: &'a VolumeAdoption,
     mut options: Options,
 ) -> Running<'a> {
     options.force |= spec.force;
@@ -64,7 +64,7 @@ pub fn adopt<'a>(
 async fn draft(
     attempt: &mut Attempt<'_>,
     name: &str,
-    spec: &AdoptionRequest,
+    spec: &VolumeAdoption,
     options: Options,
 ) -> Result<Draft> {
     volume_format::check(spec.sector_size, spec.wrapped_key.clone())?;
@@ -219,8 +219,8 @@ fn refusal(name: &str, row: Option<&Volume>, error: &AdoptError) -> OperationErr
              backup: storctl volume delete {name}"
         ),
         (AdoptError::NoInSyncReplica, None) => {
-            "register the nodes and create the pools that hold its replicas, and upgrade \
-             older satellites; storctl pool check lists the volumes that were found"
+            "register the nodes and create the pools that hold its replicas; storctl pool check lists \
+             the volumes that were found"
                 .to_owned()
         }
         (AdoptError::DuplicateReplica { .. }, _) => {

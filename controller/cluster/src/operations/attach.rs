@@ -8,12 +8,10 @@ use std::time::Duration;
 use stor_api::name::TransportKind;
 use stor_api::objects::{Attachment, AttachmentSpec};
 use stor_catalogue::attachment::{Attach, ChangeSecondary, Detach, Purpose, SecondaryChange};
-use stor_catalogue::feature_version::DATA_GUARDS;
 use stor_catalogue::node::{self, Node};
 use stor_catalogue::volume::{Volume, VolumePhase};
-use stor_catalogue::{Action, Kind, Rejected, class, cluster};
+use stor_catalogue::{Action, Kind, Rejected, class};
 use stor_decisions::{drbd_device, status};
-use stor_proto::Features;
 use stor_replication::volume_row::Rejection;
 use tokio::time::{Instant, timeout_at};
 
@@ -60,7 +58,7 @@ pub fn attach<'a>(
                 drafted => drafted?,
             };
             attempts += 1;
-            if !attach.force && withdraws_detach(&mut view, &row, &spec.node).await? {
+            if !attach.force && withdraws_detach(&view, &row, &spec.node) {
                 let action = Action::WithdrawDetach(attach);
                 if options.dry_run {
                     view.check(&action).await??;
@@ -148,21 +146,8 @@ pub async fn draft_attach(
         .await?
         .filter(|node| view.may_see(node.tenant.as_ref()))
         .ok_or_else(|| OperationError::not_found(Kind::Node, &spec.node))?;
-    let report = view.observations.last(&node.name);
-    if !row.format.is_default()
-        && report.is_some_and(|report| !report.features.contains(Features::VOLUME_FORMATS))
-    {
-        return Err(OperationError::Conflict(Explanation::boxed(
-            format!(
-                "the satellite of node {} is too old for volume {}",
-                node.name, row.name
-            ),
-            "The volume is encrypted or has 512-byte sectors.",
-            "upgrade the satellite",
-        )));
-    }
     if !force {
-        reject_pending_detach(view, row, spec).await?;
+        reject_pending_detach(view, row, spec)?;
     }
     Ok(Attach {
         volume: row.row.volume,
@@ -225,12 +210,12 @@ async fn wait_ready(ctx: &Context, name: &str) -> Result<()> {
 }
 
 /// Rejects an attach that has to wait for the detach of the primary.
-async fn reject_pending_detach(view: &mut ReadView, row: &Volume, spec: &AttachmentSpec) -> Result<()> {
+fn reject_pending_detach(view: &ReadView, row: &Volume, spec: &AttachmentSpec) -> Result<()> {
     let Some(primary) = row.attachment.as_ref().filter(|primary| primary.detaching) else {
         return Ok(());
     };
     let is_secondary = primary.shared && spec.shared && row.row.owner.as_ref() != Some(&spec.node);
-    if is_secondary || withdraws_detach(view, row, &spec.node).await? {
+    if is_secondary || withdraws_detach(view, row, &spec.node) {
         return Ok(());
     }
     let attachments = status::user_attachments(row, &view.observations);
@@ -255,12 +240,10 @@ async fn reject_pending_detach(view: &mut ReadView, row: &Volume, spec: &Attachm
 
 /// Whether an attach on `node` withdraws a pending detach there. One that is not held up by a busy device or an
 /// offline node may already have removed the device, so it has to finish.
-async fn withdraws_detach(view: &mut ReadView, row: &Volume, node: &str) -> Result<bool> {
-    Ok(row
-        .user_attachment(node)
+fn withdraws_detach(view: &ReadView, row: &Volume, node: &str) -> bool {
+    row.user_attachment(node)
         .is_some_and(|existing| existing.detaching)
         && (view.observations.is_detach_blocked(node, row.row.volume) || !view.observations.online(node))
-        && cluster::feature_version(view.rows()).await? >= DATA_GUARDS)
 }
 
 /// Returns the transport of the request, else that of the current attachment, the class or the node.

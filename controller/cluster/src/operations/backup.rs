@@ -1,27 +1,27 @@
-//! Finds backups in a remote, and queues the jobs that create, restore, verify and delete them.
+//! Finds backups in a remote, and queues the jobs that create, restore and verify them.
 
 use futures_util::future::{BoxFuture, try_join_all};
 use stor_api::name;
 use stor_api::objects::{
-    BackupJobKind, BackupSpec, CATALOGUE_VOLUME, ConsequenceKind, PlanDetails, RestoreRequest, RestoreSpec,
+    BackupJobKind, BackupSpec, CATALOGUE_VOLUME, COPY_OF_PROPERTY, ConsequenceKind, Plan, RestoreSpec,
 };
-use stor_backup::job::Deletion;
 use stor_backup::{BackupName, Entry, Listing, Query, Record};
-use stor_catalogue::backup::{self, BackupRestore, Job, NewJob};
+use stor_catalogue::backup::{self, BackupRestore, DeletedBackup, Job, NewJob};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::remote::StoredRemoteSpec;
 use stor_catalogue::snapshot::{self, NewSnapshot};
-use stor_catalogue::volume::{self, NewVolume, Volume};
-use stor_catalogue::{Action, Outcome, Rejected, class, tenant};
+use stor_catalogue::volume::{self, NewVolume, StoredVolumeSpec, Volume};
+use stor_catalogue::{Action, Outcome, Rejected};
 use stor_decisions::drbd_device;
 use stor_replication::ids::SnapshotId;
 use stor_replication::volume_row::MAX_REPLICAS;
 use uuid::Uuid;
 
 use super::remote_request::{self, MAX_PAGE};
-use super::restore_targets::exclude_if_filled;
 use super::volume_create::{self, Needs};
-use super::{Done, Draft, Explanation, OperationError, Options, Result, remote, restore, submit};
+use super::{
+    Done, Draft, Explanation, OperationError, Options, Result, backup_owners, copies, remote, restore, submit,
+};
 use crate::cluster::Context;
 
 /// The names in a request for one backup.
@@ -35,19 +35,47 @@ pub struct Address<'a> {
     pub name: &'a str,
     /// The owner, if the request names one.
     pub tenant: Option<&'a str>,
+    /// Where it is looked for.
+    pub shelf: Shelf,
+}
+
+/// A part of the backups in a remote.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Shelf {
+    /// Those that no user has deleted.
+    Kept,
+    /// Those in the trash.
+    Deleted,
+}
+
+/// Whether a backup is among the `deleted` ones of its remote.
+pub(super) fn is_in_trash(entry: &Entry, deleted: &[DeletedBackup]) -> bool {
+    let record = entry.record.as_ref();
+    record.is_ok_and(|record| deleted.iter().any(|one| one.is(&record.description)))
 }
 
 /// The result of a request for a job.
 #[derive(Debug)]
 pub enum Queued {
     /// A dry run: what the job would do.
-    Planned(PlanDetails),
+    Planned(Plan),
     /// The job, which is new unless the outcome is `Unchanged`.
     Job(Box<Job>, Outcome),
 }
 
-/// Lists the backups that match `query` and that the caller may see.
-pub fn list<'a>(ctx: &'a Context, remote: &'a str, mut query: Query) -> BoxFuture<'a, Result<Listing>> {
+/// Lists the backups that match `query` and that the caller may see. A page may be short.
+pub async fn list(ctx: &Context, remote: &str, query: Query, shelf: Shelf) -> Result<Listing> {
+    let mut listing = list_all(ctx, remote, query).await?;
+    let mut view = ctx.read_view().await?;
+    backup_owners::retain_own(&mut view, ctx.tenant(), &mut listing.entries).await?;
+    let deleted = backup::deleted(view.rows(), remote).await?;
+    listing
+        .entries
+        .retain(|entry| is_in_trash(entry, &deleted) == (shelf == Shelf::Deleted));
+    Ok(listing)
+}
+
+fn list_all<'a>(ctx: &'a Context, remote: &'a str, mut query: Query) -> BoxFuture<'a, Result<Listing>> {
     Box::pin(async move {
         let remote = remote::require(&mut ctx.read_view().await?, remote).await?;
         if let Some(own) = ctx.tenant() {
@@ -125,15 +153,30 @@ async fn list_under_all_names(
     Ok(all)
 }
 
-async fn matching(ctx: &Context, address: Address<'_>) -> Result<Vec<Entry>> {
-    let query = Query {
-        volume: Some(address.volume.to_owned()),
-        name: Some(address.name.to_owned()),
-        tenant: address.tenant.map(str::to_owned),
-        after: String::new(),
-        limit: MAX_PAGE,
-    };
-    Ok(list(ctx, address.remote, query).await?.entries)
+impl Address<'_> {
+    fn query(self) -> Query {
+        Query {
+            volume: Some(self.volume.to_owned()),
+            name: Some(self.name.to_owned()),
+            tenant: self.tenant.map(str::to_owned),
+            after: String::new(),
+            limit: MAX_PAGE,
+        }
+    }
+}
+
+pub(super) async fn matching(ctx: &Context, address: Address<'_>) -> Result<Vec<Entry>> {
+    Ok(list(ctx, address.remote, address.query(), address.shelf)
+        .await?
+        .entries)
+}
+
+/// Whether the remote has no backup with these names, not even one that the caller may not see.
+pub(super) async fn is_gone(ctx: &Context, address: Address<'_>) -> Result<bool> {
+    Ok(list_all(ctx, address.remote, address.query())
+        .await?
+        .entries
+        .is_empty())
 }
 
 /// Finds one backup. If the request names no tenant, a backup without one is preferred.
@@ -193,7 +236,7 @@ fn ambiguous_name(address: Address<'_>, own: Option<Uuid>, earlier: Option<Uuid>
     ))
 }
 
-async fn find_record(ctx: &Context, address: Address<'_>) -> Result<Record> {
+pub(super) async fn find_record(ctx: &Context, address: Address<'_>) -> Result<Record> {
     let Entry { backup, record } = find(ctx, address).await?;
     record.map_err(|reason| {
         let title = format!("the record of backup {backup} is unreadable");
@@ -205,7 +248,7 @@ async fn find_record(ctx: &Context, address: Address<'_>) -> Result<Record> {
     })
 }
 
-fn new_job<T>(remote: &str, subject: T) -> NewJob<T> {
+pub(super) fn new_job<T>(remote: &str, subject: T) -> NewJob<T> {
     NewJob {
         id: Uuid::now_v7(),
         remote: remote.to_owned(),
@@ -214,7 +257,7 @@ fn new_job<T>(remote: &str, subject: T) -> NewJob<T> {
 }
 
 /// Proposes `action`, and returns the job that it has created or found.
-async fn queue(
+pub(super) async fn queue(
     ctx: &Context,
     action: Action,
     (remote, kind, name): (&str, BackupJobKind, &BackupName),
@@ -269,16 +312,14 @@ pub fn create<'a>(
         };
         // This reports an unreachable remote or a name in use before a snapshot is taken.
         let tenant = backup.tenant.as_deref();
-        let entries = matching(
-            ctx,
-            Address {
-                remote,
-                volume,
-                name,
-                tenant,
-            },
-        )
-        .await?;
+        let address = Address {
+            remote,
+            volume,
+            name,
+            tenant,
+            shelf: Shelf::Kept,
+        };
+        let entries = matching(ctx, address).await?;
         let is_other = |entry: &Entry| {
             let snapshot = entry
                 .record
@@ -292,6 +333,22 @@ pub fn create<'a>(
             let difference = "it was made from another snapshot".to_owned();
             return Err(Rejected::Exists { object, difference }.into());
         }
+        // The snapshot may have been backed up before its volume was renamed.
+        let is_renamed = |entry: &&Entry| {
+            let snapshot = entry
+                .record
+                .as_ref()
+                .ok()
+                .map(|record| record.description.snapshot_id);
+            entry.backup != backup && existing.as_ref().is_some_and(|one| Some(one.id.0) == snapshot)
+        };
+        if let Some(earlier) = entries.iter().find(is_renamed) {
+            let object = Object::new(Kind::Backup, backup.to_string());
+            let difference = format!("it is stored as {}", earlier.backup);
+            return Err(Rejected::Exists { object, difference }.into());
+        }
+        let is_replacing =
+            super::backup_deletion::free_name(ctx, (remote, &backup), &action, options).await?;
         let exists = existing.is_some() && entries.iter().any(|entry| entry.backup == backup);
         let step = match existing {
             Some(_) if exists => format!("copy nothing, because backup {backup} exists in remote {remote}"),
@@ -306,6 +363,10 @@ pub fn create<'a>(
             options,
         )
         .await?;
+        if let (Queued::Planned(plan), true) = (&mut queued, is_replacing) {
+            plan.notes
+                .push(format!("this purges from the trash: the earlier backup {backup}"));
+        }
         if let (Queued::Planned(plan), true) = (&mut queued, exists) {
             let message =
                 format!("The backup {backup} already exists in remote {remote}. Nothing is copied.");
@@ -334,63 +395,16 @@ pub fn verify<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> B
     })
 }
 
-/// Finds a backup with its volume ID and snapshot ID. A damaged backup that has left the remote is found too, so
-/// that its deletion can end the health warning.
-async fn find_for_deletion(ctx: &Context, address: Address<'_>) -> Result<(BackupName, Uuid, Uuid)> {
-    let mut damaged = backup::damaged(ctx.read_view().await?.rows(), Some(address.remote)).await?;
-    let wanted = (address.volume, address.name, address.tenant.or(ctx.tenant()));
-    damaged.retain(|one| {
-        (
-            &*one.backup.volume,
-            &*one.backup.name,
-            one.backup.tenant.as_deref(),
-        ) == wanted
-    });
-    if let Some(gone) = damaged.pop()
-        && matching(ctx, address).await?.is_empty()
-    {
-        return Ok((gone.backup, gone.volume_id, gone.snapshot_id));
-    }
-    let Entry { backup, record } = find(ctx, address).await?;
-    let description = record.unwrap_or_default().description;
-    Ok((backup, description.volume_id, description.snapshot_id))
-}
-
-/// Queues the deletion of a backup.
-pub fn delete<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> BoxFuture<'a, Result<Queued>> {
-    Box::pin(async move {
-        let (backup, volume_id, snapshot_id) = find_for_deletion(ctx, address).await?;
-        let remote = address.remote;
-        let deletion = Deletion {
-            volume_id,
-            backups: vec![(backup.clone(), snapshot_id)],
-            run: None,
-            only_unfinished: false,
-        };
-        let step = format!("delete backup {backup} from remote {remote}");
-        let action = Action::DeleteBackup(new_job(remote, deletion));
-        queue(
-            ctx,
-            action,
-            (remote, BackupJobKind::Delete, &backup),
-            step,
-            options,
-        )
-        .await
-    })
-}
-
 /// Creates a volume whose replicas are filled from a backup.
 pub fn restore<'a>(
     ctx: &'a Context,
     address: Address<'a>,
-    request: RestoreRequest,
+    spec: RestoreSpec,
     options: Options,
 ) -> BoxFuture<'a, Result<Queued>> {
     Box::pin(async move {
-        let properties = volume_create::first_properties(&request.properties)?;
-        let (spec, nodes) = request.into_parts();
-        if !nodes.is_empty() {
+        let properties = volume_create::first_properties(&spec.properties)?;
+        if !spec.nodes.is_empty() {
             return Err(OperationError::invalid(
                 "the restore of a backup cannot be placed on given nodes; omit `nodes`",
             ));
@@ -401,18 +415,20 @@ pub fn restore<'a>(
         record
             .description
             .properties
-            .retain(|key, _| !drbd_device::is_property(key));
+            .retain(|key, _| !drbd_device::is_property(key) && key != COPY_OF_PROPERTY);
+        if spec.class.is_none() && spec.name != record.description.backup.volume {
+            copies::leave_selectors(&mut ctx.read_view().await?, &mut record.description.properties).await?;
+        }
         let source = &record.description;
-        let action = |new| {
-            let (record, properties) = (record.clone(), properties.clone());
-            let new = NewVolume { properties, ..new };
+        let action = |mut new: NewVolume| {
+            let record = record.clone();
+            new.properties.extend(properties.clone());
             Action::RestoreBackup(Box::new(new_job(address.remote, BackupRestore { record, new })))
         };
         match place_for(ctx, (address.remote, &record), (&spec, None), &action, options).await? {
             Done::Planned(mut plan) => {
                 if !plan.steps.is_empty() {
-                    plan.plan
-                        .steps
+                    plan.steps
                         .push(format!("fill the replicas from backup {}", source.backup));
                 }
                 Ok(Queued::Planned(plan))
@@ -456,17 +472,22 @@ pub(super) async fn place_for(
     let source = &record.description;
     let size = stor_api::size::check_volume(source.size_bytes).map_err(OperationError::invalid)?;
     let mut view = ctx.read_view().await?;
-    let remote = remote::require(&mut view, remote).await?.spec;
+    remote::require(&mut view, remote).await?;
     let mut stored = restore::volume_spec(spec, size, None)?;
-    if let Some(owner) = &source.backup.tenant {
-        stored.tenant = tenant::tenant(view.rows(), owner).await?.map(|_| owner.clone());
-    }
-    super::ceiling::check_class(&mut view, source.class.as_deref(), spec.class.as_deref()).await?;
-    if let (None, Some(class)) = (&spec.class, &source.class) {
-        stored.class = class::class(view.rows(), class).await?.map(|_| class.clone());
-    }
+    stored.tenant = backup_owners::tenant_for(&mut view, remote, source).await?;
+    let of_source = StoredVolumeSpec {
+        class: source.class.clone(),
+        ..StoredVolumeSpec::default()
+    };
+    let copied = copies::Source {
+        name: &source.backup.volume,
+        spec: &of_source,
+        properties: &source.properties,
+    };
+    let requested = spec.class.as_deref();
+    let properties = copies::inherit(&mut view, copied, (&spec.name, requested), &mut stored).await?;
     drop(view);
-    if stored.class.is_none() && (1..=MAX_REPLICAS).contains(&source.replicas.into()) {
+    if stored.class.is_none() && requested.is_none() && (1..=MAX_REPLICAS).contains(&source.replicas.into()) {
         stored.replicas.get_or_insert(source.replicas);
     }
     let needs = Needs {
@@ -474,15 +495,11 @@ pub(super) async fn place_for(
         near: &std::collections::BTreeMap::new(),
         nodes: std::collections::BTreeSet::new(),
         format: super::volume_format::check(source.sector_size, source.wrapped_key.clone())?,
-        restrict: &|node, observed| {
-            if observed.node(&node.name).is_some() && !observed.can_access(&node.name, &remote) {
-                node.excluded
-                    .get_or_insert_with(|| "its satellite is too old to restore a backup".to_owned());
-            }
-            for pool in &mut node.pools {
-                exclude_if_filled(pool, record.data_bytes);
-            }
-        },
+        data_bytes: record.data_bytes,
     };
-    volume_create::place(ctx, (&spec.name, &stored), &needs, action, options).await
+    let action = |new| {
+        let properties = properties.clone();
+        action(NewVolume { properties, ..new })
+    };
+    volume_create::place(ctx, (&spec.name, &stored), &needs, &action, options).await
 }

@@ -23,17 +23,3 @@ pub async fn check_class(view: &mut ReadView, source: Option<&str>, wanted: Opti
         _ => Ok(()),
     }
 }
-
-/// The class for a copy of a tenant's volume: the requested one, or else that of the source if it has a ceiling.
-pub(super) async fn class_of_copy(
-    view: &mut ReadView,
-    source: Option<String>,
-    wanted: Option<String>,
-) -> Result<Option<String>> {
-    check_class(view, source.as_deref(), wanted.as_deref()).await?;
-    let (Some(name), None) = (&source, &wanted) else {
-        return Ok(wanted);
-    };
-    let class = class::class(view.rows(), name).await?;
-    Ok(source.filter(|_| class.is_some_and(|class| class.ceiling.is_limited())))
-}

@@ -1,56 +1,23 @@
 //! The choice of checksums for a new volume, and their change for an existing one.
 
+use stor_catalogue::Action;
 use stor_catalogue::checksums::{SetChecksums, format_sectors};
-use stor_catalogue::feature_version::CHECKSUMS;
 use stor_catalogue::volume::Volume;
-use stor_catalogue::{Action, cluster, node};
 use stor_decisions::checksums::damage;
 use stor_decisions::observed::Observations;
 use stor_decisions::verdict::{self, Doubt, Objection, Verdict};
 
 use super::lookup::require_volume;
 use super::{Draft, Explanation, OperationError, Options, Result, Running, submit};
-use crate::cluster::{Context, ReadView};
-
-/// Decides whether the volume `name` gets checksums. By default it does, unless the cluster is being upgraded.
-pub(super) async fn choose(view: &mut ReadView, name: &str, requested: Option<bool>) -> Result<bool> {
-    if requested == Some(false) {
-        return Ok(false);
-    }
-    match missing_support(view).await? {
-        Some(reason) if requested.is_some() => Err(OperationError::Conflict(Explanation::boxed(
-            format!("volume {name} cannot have checksums until the cluster is upgraded"),
-            reason,
-            "upgrade all controllers and satellites, or leave checksums off until then",
-        ))),
-        missing => Ok(missing.is_none()),
-    }
-}
-
-async fn missing_support(view: &mut ReadView) -> Result<Option<String>> {
-    if cluster::feature_version(view.rows()).await? < CHECKSUMS {
-        return Ok(Some("A controller is too old.".to_owned()));
-    }
-    // A tenant upgrades its own nodes, and must not decide for the whole cluster.
-    let mut nodes = node::nodes(view.rows()).await?.into_iter();
-    let old = nodes.find(|node| node.tenant.is_none() && view.observations.lacks_checksums(&node.name));
-    Ok(old.map(|node| match view.tenant() {
-        Some(_) => "A satellite is too old.".to_owned(),
-        None => format!("The satellite on node {} is too old.", node.name),
-    }))
-}
+use crate::cluster::Context;
 
 /// Turns the checksums of a volume on or off. Only force turns them off while a copy is damaged or suspect.
 pub fn set(ctx: &Context, change: SetChecksums, options: Options) -> Running<'_> {
     Box::pin(async move {
         let (mut view, name) = (ctx.read_view().await?, &change.name);
         let volume = require_volume(&mut view, name).await?;
-        match (volume.has_checksums(), change.enabled) {
-            (false, true) => {
-                choose(&mut view, name, Some(true)).await?;
-            }
-            (true, false) if !options.force => reject_damage(&volume, &view.observations)?,
-            _ => {}
+        if volume.has_checksums() && !change.enabled && !options.force {
+            reject_damage(&volume, &view.observations)?;
         }
         let step = if change.enabled {
             format!("compute checksums for all data of volume {name}")

@@ -47,7 +47,7 @@ pub(super) async fn draft(
     let desired = placement::placement_spec(&volume.spec, volume.class_rules(old_class.as_ref())).replicas;
     let chosen = chosen_min_in_sync(&volume, desired);
     let min = chosen.unwrap_or(min_in_sync(None, usize::from(rules.replicas))?);
-    check_steps(view, &volume, &steps, min.min(rules.replicas), &evidence, options).await?;
+    let loss = check_steps(view, &volume, &steps, min.min(rules.replicas), &evidence, options).await?;
     if min > rules.replicas {
         let replicas = rules.replicas;
         return Err(OperationError::Malformed(Explanation::boxed(
@@ -75,5 +75,7 @@ pub(super) async fn draft(
     actions.extend(steps.iter().map(|step| action_for(&volume, step)));
     let mut lines = vec![format!("change volume {name} to class {class}")];
     lines.extend(describe_steps(&volume, &steps));
-    Ok(Draft::of_several(actions, lines).continuing())
+    Ok(Draft::of_several(actions, lines)
+        .with_consequences(loss)
+        .continuing())
 }

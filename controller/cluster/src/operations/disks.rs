@@ -1,6 +1,5 @@
 //! The current disks of a node, for a request that selects some.
 
-use stor_proto::Features;
 use stor_proto::satellite::{Disk, ScanRequest};
 
 use crate::cluster::Context;
@@ -19,20 +18,16 @@ pub struct Scan {
 pub async fn scan(ctx: &Context, node: &str) -> Option<Scan> {
     let observed = ctx.cluster().observed.snapshot();
     let report = observed.node(node)?;
-    let last_status = |is_late| Scan {
-        disks: report.disks.clone(),
-        is_late,
-    };
-    if !report.features.contains(Features::POOL_DISKS) {
-        return Some(last_status(false));
-    }
     Some(
         match ctx.cluster().sessions.request(node, ScanRequest::default()).await {
             Ok(response) => Scan {
                 disks: response.disks,
                 is_late: false,
             },
-            Err(_) => last_status(true),
+            Err(_) => Scan {
+                disks: report.disks.clone(),
+                is_late: true,
+            },
         },
     )
 }

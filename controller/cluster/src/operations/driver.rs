@@ -2,11 +2,13 @@
 //! and has the change drafted again if the catalogue has moved on meanwhile.
 
 use futures_util::future::BoxFuture;
-use stor_api::objects::{Consequence, PlacementVerdict, PlanDetails};
+use stor_api::objects::{Consequence, PLAN_CHANGED, PlacementVerdict, Plan};
 use stor_catalogue::{Action, Outcome, Rejected};
 use tokio::sync::MutexGuard;
 
-use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, consequences, contended};
+use super::{
+    Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, consequences, contended, expendable,
+};
 use crate::cluster::{Context, ReadView};
 use crate::removal_guard::{self, Evidence, Question};
 
@@ -15,7 +17,7 @@ use crate::removal_guard::{self, Evidence, Question};
 pub struct Draft {
     /// Proposed in this order. The operation has checked that the others can follow the first.
     actions: Vec<Action>,
-    plan: PlanDetails,
+    plan: Plan,
     has_steps_if_unchanged: bool,
     is_stale: fn(&Rejected) -> bool,
     explain: Box<dyn Fn(Rejected) -> OperationError + Send + Sync>,
@@ -40,7 +42,7 @@ impl Draft {
         Self {
             has_steps_if_unchanged: actions.len() > 1,
             actions,
-            plan: PlanDetails::new(steps, Vec::new()),
+            plan: Plan::new(steps, Vec::new()),
             is_stale: |_| false,
             explain: Box::new(OperationError::from),
         }
@@ -53,7 +55,7 @@ impl Draft {
 
     /// Adds the decisions of a placement to the plan.
     pub fn placed(mut self, verdicts: Vec<PlacementVerdict>) -> Self {
-        self.plan.plan.placement = verdicts;
+        self.plan.placement = verdicts;
         self
     }
 
@@ -90,20 +92,40 @@ impl Draft {
         self
     }
 
-    /// Ends a dry run: checks the change, and returns its plan with the consequences.
-    pub(super) async fn preview(self, ctx: &Context, view: &mut ReadView) -> Result<Done> {
-        let mut plan = self.plan;
+    /// Checks the change, and returns its plan with the consequences.
+    async fn plan(&self, ctx: &Context, view: &mut ReadView) -> Result<std::result::Result<Plan, Rejected>> {
+        let mut plan = self.plan.clone();
         let Some(first) = self.actions.first() else {
-            return Ok(Done::Planned(plan));
+            return Ok(Ok(plan));
         };
-        let outcome = view.check(first).await?.map_err(self.explain)?;
-        if outcome == Outcome::Unchanged && !self.has_steps_if_unchanged {
-            plan.plan.steps.clear();
-            consequences::add_existing(view, first, &mut plan).await?;
-        } else {
-            consequences::add(ctx, view, self.actions, &mut plan).await?;
+        match view.check(first).await? {
+            Err(rejected) => return Ok(Err(rejected)),
+            Ok(Outcome::Unchanged) if !self.has_steps_if_unchanged => {
+                plan.steps.clear();
+                consequences::add_existing(view, first, &mut plan).await?;
+            }
+            Ok(_) => consequences::add(ctx, view, self.actions.clone(), &mut plan).await?,
         }
-        Ok(Done::Planned(plan))
+        Ok(Ok(plan))
+    }
+
+    /// Ends a dry run with the plan.
+    pub(super) async fn preview(self, ctx: &Context, view: &mut ReadView) -> Result<Done> {
+        Ok(Done::Planned(self.plan(ctx, view).await?.map_err(self.explain)?))
+    }
+
+    /// Refuses this very draft if it has a consequence that the user has not seen. One that the catalogue rejects is
+    /// proposed, because only that reaches the audit log.
+    async fn ensure_confirmed(&self, attempt: &mut Attempt<'_>) -> Result<()> {
+        let ctx = attempt.ctx;
+        // The later steps of a change were not planned from the state that the user saw.
+        let Some(confirmed) = ctx.confirmed().filter(|_| !ctx.has_committed()) else {
+            return Ok(());
+        };
+        match self.plan(ctx, attempt.view().await?).await? {
+            Ok(plan) => ensure_confirmed(&plan, confirmed),
+            Err(_) => Ok(()),
+        }
     }
 
     /// Returns `None` if the draft is out of date.
@@ -119,6 +141,23 @@ impl Draft {
         }
         Ok(Some(outcome))
     }
+}
+
+/// Refuses a plan with a consequence whose ID is not in the list `confirmed`.
+pub fn ensure_confirmed(plan: &Plan, confirmed: &str) -> Result<()> {
+    let new = plan
+        .risks()
+        .filter(|risk| !confirmed.split(',').any(|id| id.trim() == risk.id));
+    let new: Vec<_> = new.map(|risk| risk.message.as_str()).collect();
+    if new.is_empty() {
+        return Ok(());
+    }
+    Err(OperationError::coded(
+        PLAN_CHANGED,
+        "the request now has consequences that were not confirmed".to_owned(),
+        new.join("\n"),
+        "nothing was changed; to accept these too, repeat the request",
+    ))
 }
 
 /// What an operation has while it drafts.
@@ -178,7 +217,7 @@ pub fn run<'a>(
 fn drive<'a>(ctx: &'a Context, options: Options, operation: Box<Operation<'a>>) -> Running<'a> {
     Box::pin(async move {
         let mut reports = ctx.cluster().observed.changes();
-        let mut attempts = 0;
+        let (mut attempts, mut has_waited_for_room) = (0, false);
         while attempts < MAX_ATTEMPTS {
             let (view, turn) = (None, None);
             let mut attempt = Attempt { ctx, view, turn };
@@ -196,6 +235,11 @@ fn drive<'a>(ctx: &'a Context, options: Options, operation: Box<Operation<'a>>) 
                         {
                             continue;
                         }
+                        _ if !std::mem::replace(&mut has_waited_for_room, true)
+                            && expendable::wait_for_any_room(ctx).await? =>
+                        {
+                            continue;
+                        }
                         _ => return Err(error),
                     }
                 }
@@ -205,6 +249,7 @@ fn drive<'a>(ctx: &'a Context, options: Options, operation: Box<Operation<'a>>) 
                 attempt.turn = None;
                 return draft.preview(ctx, attempt.view().await?).await;
             }
+            draft.ensure_confirmed(&mut attempt).await?;
             attempt.end_read();
             if let Some(outcome) = draft.propose(ctx).await? {
                 return Ok(Done::Applied(outcome));
@@ -221,6 +266,8 @@ pub fn submit(ctx: &Context, options: Options, draft: Draft) -> Running<'_> {
         if options.dry_run {
             return draft.preview(ctx, &mut ctx.read_view().await?).await;
         }
+        let (view, turn) = (None, None);
+        draft.ensure_confirmed(&mut Attempt { ctx, view, turn }).await?;
         draft.propose(ctx).await?.map(Done::Applied).ok_or_else(contended)
     })
 }

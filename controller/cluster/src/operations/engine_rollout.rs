@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_api::objects::{EngineIssue, EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, PlanDetails};
+use stor_api::objects::{EngineIssue, EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, Plan};
 use stor_catalogue::engine_rollout::{self, AbortEngineUpgrade, LeftOut, NewRollout, RolloutSettings};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::volume::{self, Volume, VolumeFilter};
@@ -32,7 +32,7 @@ const PAGE_SIZE: u64 = 1000;
 #[derive(Debug)]
 pub enum Started {
     /// A dry run: what the request would do.
-    Planned(PlanDetails),
+    Planned(Plan),
     /// The rollout. It has no state if no engine can be changed.
     Rollout(Box<EngineRollout>),
 }
@@ -124,12 +124,14 @@ async fn start(
     let mut view = complete_view(ctx).await?;
     selection.load(&mut view).await?;
     let (new, steps) = selection.draft(settings);
-    let mut unstarted = EngineRollout::default();
-    unstarted.left_out_count = new.settings.left_out_count;
     let left_out = new.settings.left_out.iter();
-    unstarted.left_out = left_out
-        .map(|one| EngineIssue::new(&one.volume, &one.node, &one.reason))
-        .collect();
+    let unstarted = EngineRollout {
+        left_out_count: new.settings.left_out_count,
+        left_out: left_out
+            .map(|one| EngineIssue::new(&one.volume, &one.node, &one.reason))
+            .collect(),
+        ..EngineRollout::default()
+    };
     let action = if selection.is_rollback {
         Action::RollBackEngines(new)
     } else {

@@ -104,6 +104,11 @@ fn describe_step(step: &evacuation::Step) -> String {
                 "replace the replica of volume {volume} on {node} by the one that is being moved, and keep its source"
             )
         }
+        evacuation::EvacuationAction::GiveWay(_) => {
+            format!(
+                "give up the replica of the deleted volume {volume} on {node}, because no other node can take it"
+            )
+        }
         evacuation::EvacuationAction::Blocked(reason) => {
             format!("leave the replica of volume {volume} on {node} because it cannot be moved: {reason}")
         }

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_catalogue::feature_version::REPLICA_REPAIR;
 use stor_catalogue::volume::{self, Volume, VolumeFilter};
-use stor_catalogue::{class, cluster, node, pool};
+use stor_catalogue::{class, node, pool};
 use stor_decisions::observed::failures::failure;
 use stor_decisions::placement;
 use stor_decisions::placement::evacuation::{self, Step};
@@ -79,7 +78,7 @@ async fn add_damaged(view: &mut ReadView, failures: &mut Failures) -> Result<(),
         .nodes()
         .flat_map(|(_, report)| report.unrecoverable.iter());
     let ids: BTreeSet<String> = reported.map(|(volume, _)| volume.to_string()).collect();
-    if ids.is_empty() || cluster::feature_version(view.rows()).await? < REPLICA_REPAIR {
+    if ids.is_empty() {
         return Ok(());
     }
     for volume in volume::volumes(view.rows(), &Vec::from_iter(ids)).await? {

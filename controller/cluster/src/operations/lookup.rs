@@ -2,11 +2,11 @@
 
 use stor_catalogue::class::{self, StoredClassSpec};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::snapshot;
 use stor_catalogue::volume::{self, StoredVolumeSpec, Volume};
+use stor_catalogue::{snapshot, tenant};
 use stor_decisions::recovery;
 
-use super::{OperationError, Result};
+use super::{Explanation, OperationError, Result};
 use crate::cluster::ReadView;
 
 /// Loads the volume with this name, or fails with a not-found error.
@@ -14,6 +14,23 @@ pub async fn require_volume(view: &mut ReadView, name: &str) -> Result<Volume> {
     let found = volume::volume_named(view.rows(), name).await?;
     let found = found.filter(|row| view.may_see(row.spec.tenant.as_ref()));
     found.ok_or_else(|| OperationError::not_found(Kind::Volume, name))
+}
+
+/// Refuses a tenant a name with the prefix of another tenant, unless it has a volume of that name. The answer does not
+/// tell whether the name is in use.
+pub async fn require_unreserved(view: &mut ReadView, name: &str) -> Result<()> {
+    let Some(own) = view.tenant().map(str::to_owned) else {
+        return Ok(());
+    };
+    if !tenant::has_foreign_prefix(view.rows(), &own, name).await? || require_volume(view, name).await.is_ok()
+    {
+        return Ok(());
+    }
+    Err(OperationError::Malformed(Explanation::boxed(
+        format!("volume {name} {}", tenant::FOREIGN_PREFIX),
+        "",
+        format!("begin the name with `{own}.`"),
+    )))
 }
 
 /// Refuses a volume whose data may be newer than the catalogue. No option overrides this.

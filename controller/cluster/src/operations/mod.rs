@@ -7,17 +7,21 @@ mod accept_rollback;
 pub mod adoption;
 pub mod attach;
 pub mod backup;
+pub mod backup_deletion;
+pub mod backup_owners;
 pub mod ceiling;
 pub mod checksums;
 mod class_change;
 pub mod class_timeouts;
 mod consequences;
+mod copies;
 pub mod disks;
 mod driver;
 pub mod engine_rollout;
 mod error;
 pub mod evacuation;
 pub(crate) mod evacuation_plan;
+pub mod expendable;
 pub mod io;
 pub mod lookup;
 pub mod mirror;
@@ -48,10 +52,10 @@ pub mod volume_update;
 pub mod webhook;
 
 use futures_util::future::BoxFuture;
-use stor_api::objects::PlanDetails;
+use stor_api::objects::Plan;
 use stor_catalogue::{Action, Outcome, Rejected};
 
-pub use driver::{Attempt, Draft, Drafting, run, submit};
+pub use driver::{Attempt, Draft, Drafting, ensure_confirmed, run, submit};
 pub use error::{AttachObstacle, Explanation, OperationError};
 
 use crate::cluster::Context;
@@ -69,7 +73,7 @@ pub type Running<'a> = BoxFuture<'a, Result<Done>>;
 #[derive(Debug)]
 pub enum Done {
     /// A dry run: what the operation would do.
-    Planned(PlanDetails),
+    Planned(Plan),
     /// The change is committed.
     Applied(Outcome),
 }
@@ -84,8 +88,8 @@ pub struct Options {
 }
 
 /// A plan without a placement.
-fn plan(steps: Vec<String>) -> PlanDetails {
-    PlanDetails::new(steps, Vec::new())
+fn plan(steps: Vec<String>) -> Plan {
+    Plan::new(steps, Vec::new())
 }
 
 /// Proposes `action`. Returns `None` if its placement was stale.

@@ -14,8 +14,9 @@ use stor_catalogue::outcome::Kind;
 use stor_catalogue::pool::{self, PoolKind};
 use stor_catalogue::volume::{self, VolumeFilter};
 use stor_decisions::observed::Observations;
+use stor_host::release::TooOld;
+use stor_proto::MAX_CHECK_TARGETS;
 use stor_proto::satellite::{CheckRequest, CheckResponse, CheckTarget};
-use stor_proto::{Features, MAX_CHECK_TARGETS};
 use tokio::time::{Instant, timeout};
 
 use super::{OperationError, Result};
@@ -113,13 +114,18 @@ async fn storage_nodes(view: &mut ReadView, node: &Node) -> Result<Vec<Node>> {
 
 /// The reason why a node can neither be checked nor be the target of a test.
 fn obstacle(node: &Node, observed: &Observations) -> Option<NodeFinding> {
-    let Some(report) = observed.node(&node.name) else {
-        return Some(offline(node));
-    };
-    (!report.features.contains(Features::NODE_CHECK)).then(|| {
-        let message = format!("the satellite of {} is too old for this check", node.name);
-        let remedy = format!("upgrade the satellite of {}", node.name);
-        NodeFinding::new("satellite", "", CheckResult::TooOld, message, remedy)
+    if observed.node(&node.name).is_some() {
+        return None;
+    }
+    Some(match observed.refused.get(&node.name) {
+        Some(refusal) => NodeFinding::new(
+            "satellite",
+            "",
+            CheckResult::TooOld,
+            refusal.reason(),
+            TooOld::remedy(),
+        ),
+        None => offline(node),
     })
 }
 

@@ -1,5 +1,6 @@
 //! The replacement of a failed pool's storage, which gives up every replica in it.
 
+use stor_api::objects::ConsequenceKind;
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::pool::{Pool, ReplacePool, StoredPoolSpec};
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
@@ -7,7 +8,6 @@ use stor_catalogue::volume::{self, Volume, VolumeFilter, VolumePhase};
 use stor_catalogue::{Action, Rejected};
 use stor_decisions::observed::Observations;
 use stor_decisions::observed::failures::has_failed;
-use stor_proto::Features;
 use stor_replication::ids::ReplicaId;
 
 use super::replicas::reject_data_loss;
@@ -50,15 +50,28 @@ async fn draft(
     let view = attempt.view().await?;
     view.check(&action).await?.map_err(explain)?;
     let (volumes, snapshots) = contents(view, row).await?;
-    for volume in volumes
-        .iter()
-        .filter(|volume| volume.phase == VolumePhase::Available)
-    {
-        reject_data_loss(volume, &replicas_in(volume, row), &evidence, options)?;
+    let mut steps = vec![
+        format!("abandon {dir} on node {node} and all data on it"),
+        step.to_owned(),
+    ];
+    let mut losses = Vec::new();
+    for volume in volumes.iter().filter(|one| !one.is_expendable()) {
+        let loss = match volume.phase {
+            VolumePhase::Available => {
+                reject_data_loss(volume, &replicas_in(volume, row), &evidence, options)?
+            }
+            VolumePhase::Creating | VolumePhase::Deleting => None,
+        };
+        steps.extend(
+            loss.is_none()
+                .then(|| format!("rebuild the replica of volume {}", volume.name)),
+        );
+        losses.extend(loss);
     }
     let is_lost = |one: &&Snapshot| {
         let volume = volumes.iter().find(|volume| volume.row.volume == one.volume);
-        !evidence.snapshot_survives(one, volume, |copy| !copy.is_at(node, name))
+        !volume.is_some_and(Volume::is_expendable)
+            && !evidence.snapshot_survives(one, volume, |copy| !copy.is_at(node, name))
     };
     if let Some(lost) = snapshots.iter().find(is_lost).filter(|_| !options.force) {
         return Err(explain(Rejected::InUse {
@@ -66,16 +79,16 @@ async fn draft(
             by: format!("it holds the last good replica of snapshot {}", lost.full_name()),
         }));
     }
-    let mut steps = vec![
-        format!("abandon {dir} on node {node} and all data on it"),
-        step.to_owned(),
-    ];
-    steps.extend(
-        volumes
-            .iter()
-            .map(|volume| format!("rebuild the replica of volume {}", volume.name)),
-    );
-    Ok(Draft::new(action, steps).continuing().explained(explain))
+    let lost: Vec<_> = snapshots.iter().filter(is_lost).collect();
+    if let Some(first) = lost.first() {
+        let (count, name) = (lost.len(), first.full_name());
+        let message = format!("The last good replica of {count} snapshots will be given up, such as {name}.");
+        losses.push(ConsequenceKind::DeletesData.because(message));
+    }
+    Ok(Draft::new(action, steps)
+        .with_consequences(losses)
+        .continuing()
+        .explained(explain))
 }
 
 /// Rejects the replacement of a working pool. A pool whose new storage never became usable may be replaced
@@ -92,10 +105,6 @@ pub fn require_failed(row: &Pool, observed: &Observations) -> Result<()> {
             remedy,
         ));
     };
-    if !report.features.contains(Features::POOL_REPLACEMENT) {
-        let title = format!("the satellite of node {node} is too old to replace a pool");
-        return Err(OperationError::coded("state", title, "", "upgrade the satellite"));
-    }
     if row.ready && !report.pool(row).is_some_and(has_failed) {
         return Err(OperationError::coded(
             "state",

@@ -160,14 +160,8 @@ async fn require_same_repository(
         let asked = tokio::time::timeout(OLD_ENDPOINT_TIMEOUT, remote_request::repository_id(ctx, old));
         new.settings.repository_id = asked.await.ok().and_then(Result::ok).flatten();
     }
-    // A node that reports an ID has also compared it.
-    if remote_request::repository_id(ctx, new).await?.is_none() {
-        return Err(OperationError::Remote(Explanation::boxed(
-            format!("cannot change the endpoint of remote {}", new.name),
-            "The satellites are too old to check that it has the same repository.",
-            "upgrade the satellites",
-        )));
-    }
+    // The node also compares the ID.
+    remote_request::repository_id(ctx, new).await?;
     let warning =
         "the old endpoint did not identify its repository; check that storctl backup list shows your backups";
     Ok(new.settings.repository_id.is_none().then(|| warning.to_owned()))

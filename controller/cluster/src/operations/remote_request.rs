@@ -8,12 +8,9 @@ use futures_util::future::{BoxFuture, join_all};
 use stor_backup::job::{Failure, History, HistoryQuery, Operation, Reply, Request, Response};
 use stor_backup::site::{Claim, Exchange, Sites};
 use stor_backup::{Listing, Query};
-use stor_catalogue::cluster;
 use stor_catalogue::command::By;
-use stor_catalogue::feature_version::BACKUP_CHECKS;
 use stor_catalogue::node::{self, NodeKind};
 use stor_catalogue::remote::StoredRemoteSpec;
-use stor_proto::Features;
 use stor_proto::satellite::RemoteRequest;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -64,42 +61,30 @@ pub(crate) fn history(
     Box::pin(async { Ok(reply.await?.history.unwrap_or_default()) })
 }
 
-/// Exchanges the site files. Returns `None` if the satellites are too old for that.
+/// Exchanges the site files.
 pub(crate) fn exchange(
     cluster: &Arc<Cluster>,
     remote: &StoredRemoteSpec,
     request: Exchange,
-) -> BoxFuture<'static, Result<Option<Sites>>> {
+) -> BoxFuture<'static, Result<Sites>> {
     let reply = detached(cluster, remote, Operation::Exchange(request));
-    Box::pin(async { Ok(reply.await?.sites) })
+    Box::pin(async { Ok(reply.await?.sites.unwrap_or_default()) })
 }
 
-/// Returns the cluster that may promote, or `None` if the satellites are too old to claim that.
+/// Returns the cluster that may promote.
 pub(crate) fn claim(
     cluster: &Arc<Cluster>,
     remote: &StoredRemoteSpec,
     claim: Claim,
-) -> BoxFuture<'static, Result<Option<Uuid>>> {
+) -> BoxFuture<'static, Result<Uuid>> {
     let reply = detached(cluster, remote, Operation::Claim(claim));
-    Box::pin(async { Ok(reply.await?.claimant) })
+    // No cluster has the nil ID, so a reply that names none lets nobody promote.
+    Box::pin(async { Ok(reply.await?.claimant.unwrap_or_default()) })
 }
 
-/// The reply is empty if no satellite knows the operation.
 async fn read(ctx: &Context, remote: &StoredRemoteSpec, operation: Operation) -> Result<Reply> {
     let started = Instant::now();
-    let (first, mut others) = nodes(ctx, remote, started).await?;
-    others.push(first);
-    if matches!(operation, Operation::Exchange(_) | Operation::Claim(_)) {
-        let observed = ctx.cluster().observed.snapshot();
-        others.retain(|node| {
-            observed
-                .node(node)
-                .is_none_or(|one| one.features.contains(Features::SITES))
-        });
-    }
-    let Some(first) = others.pop() else {
-        return Ok(Reply::default());
-    };
+    let (first, others) = nodes(ctx, remote, started).await?;
     let mut result = ask(ctx, &first, remote, &operation, started).await;
     for node in others.iter().take(MAX_ATTEMPTS - 1) {
         if result.is_ok() || started.elapsed() > RETRY_PERIOD {
@@ -129,32 +114,19 @@ pub(super) async fn test(
     for (node, reply) in others.iter().zip(join_all(opened).await) {
         found = found.or(warning(node, reply?));
     }
-    // An older controller would store the remote without the ID.
-    if cluster::feature_version(ctx.read_view().await?.rows()).await? < BACKUP_CHECKS {
-        remote.settings.repository_id = None;
-    }
     Ok(found)
 }
 
-/// Asks for the ID of the repository that the settings lead to. `None` if no satellite is new enough to tell.
+/// Asks for the ID of the repository that the settings lead to.
 pub(super) async fn repository_id(ctx: &Context, remote: &StoredRemoteSpec) -> Result<Option<Uuid>> {
     let started = Instant::now();
-    let (first, others) = nodes(ctx, remote, started).await?;
-    for node in [first].iter().chain(&others).take(MAX_TESTING_NODES) {
-        let reply = ask(ctx, node, remote, &Operation::Open, started).await?;
-        if reply.repository_id.is_some() {
-            return Ok(reply.repository_id);
-        }
-    }
-    Ok(None)
+    let (node, _) = nodes(ctx, remote, started).await?;
+    Ok(ask(ctx, &node, remote, &Operation::Open, started)
+        .await?
+        .repository_id)
 }
 
 fn warning(node: &str, reply: Reply) -> Option<String> {
-    if reply.repository_id.is_none() {
-        return Some(format!(
-            "the satellite of node {node} is too old to test that restores work"
-        ));
-    }
     let error = reply.write_error?;
     Some(format!(
         "node {node} can restore from the remote, but its backups will fail: {error}"
@@ -169,7 +141,7 @@ async fn nodes(ctx: &Context, remote: &StoredRemoteSpec, started: Instant) -> Re
         let mut view = cluster.read_view().await?;
         let mut nodes = node::nodes(view.rows()).await?;
         let observed = view.end();
-        nodes.retain(|node| node.kind == NodeKind::Storage && observed.can_access(&node.name, remote));
+        nodes.retain(|node| node.kind == NodeKind::Storage && observed.node(&node.name).is_some());
         let mut names: Vec<String> = nodes.into_iter().map(|node| node.name).collect();
         let offset = usize::from(Uuid::new_v4().as_fields().1).checked_rem(names.len());
         names.rotate_left(offset.unwrap_or(0));
@@ -186,7 +158,7 @@ async fn nodes(ctx: &Context, remote: &StoredRemoteSpec, started: Instant) -> Re
                     remote.name
                 ),
                 "Storage nodes access the remote on behalf of the controllers.",
-                "bring a storage node online, or upgrade the satellites",
+                "bring a storage node online",
             )));
         }
     }

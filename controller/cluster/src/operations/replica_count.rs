@@ -56,7 +56,7 @@ async fn draft(
     let usable = evidence.usable_replicas(&volume);
     let steps = placement::plan_replica_count(&volume, class.as_ref(), replicas, &usable, &nodes)
         .map_err(|rejection| no_place(view, name, rejection))?;
-    check_steps(view, &volume, &steps, count.min_in_sync, &evidence, options).await?;
+    let loss = check_steps(view, &volume, &steps, count.min_in_sync, &evidence, options).await?;
 
     let same_minimum = wanted.min_in_sync.is_none() && count.min_in_sync == volume.row.min_in_sync;
     if steps.is_empty() && (recorded || desired == replicas && same_minimum) {
@@ -64,7 +64,7 @@ async fn draft(
     }
     let mut actions = vec![record];
     actions.extend(steps.iter().map(|step| action_for(&volume, step)));
-    Ok(Draft::of_several(actions, describe(&volume, count, &steps)))
+    Ok(Draft::of_several(actions, describe(&volume, count, &steps)).with_consequences(loss))
 }
 
 /// The volume's minimum of in-sync replicas, if a user chose it. `desired` is the volume's replica count.

@@ -1,5 +1,6 @@
 //! Checks, execution and description of planned additions and removals of replicas.
 
+use stor_api::objects::Consequence;
 use stor_catalogue::replica::{PlaceReplica, RemoveReplica};
 use stor_catalogue::volume::Volume;
 use stor_catalogue::{Action, Rejected};
@@ -54,7 +55,7 @@ pub(super) fn describe_steps(volume: &Volume, steps: &[Step]) -> Vec<String> {
 }
 
 /// Rejects steps that could lose data, or that the catalogue would reject after the new settings are recorded.
-/// `min_in_sync` is the minimum that those settings have.
+/// `min_in_sync` is the minimum that those settings have. Returns what force has overridden.
 pub(super) async fn check_steps(
     view: &mut ReadView,
     volume: &Volume,
@@ -62,7 +63,7 @@ pub(super) async fn check_steps(
     min_in_sync: u8,
     evidence: &Evidence,
     options: Options,
-) -> Result<()> {
+) -> Result<Option<Consequence>> {
     let name = &volume.name;
     let removed = removed_by(steps);
     if let Some(first @ Step::Place(..)) = steps.first() {
@@ -91,7 +92,7 @@ pub(super) async fn check_steps(
             ),
         )));
     }
-    reject_data_loss(volume, &removed, evidence, options)?;
+    let loss = reject_data_loss(volume, &removed, evidence, options)?;
     let mut row = volume.row.clone();
     row.min_in_sync = row.min_in_sync.min(min_in_sync);
     for replica in removed {
@@ -100,5 +101,5 @@ pub(super) async fn check_steps(
             row: Box::new(volume.row.clone()),
         })?;
     }
-    Ok(())
+    Ok(loss)
 }

@@ -1,12 +1,12 @@
 //! Adds, moves and removes the replicas of a volume.
 
+use stor_api::objects::{Consequence, ConsequenceKind};
 use stor_api::objects::{PlacementVerdict, ReplicaSpec};
 use stor_catalogue::class::StoredClassSpec;
-use stor_catalogue::feature_version::PROTECTION;
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::replica::{PlaceReplica, RemoveReplica, ReplicaLocation};
 use stor_catalogue::volume::{Placement, Volume};
-use stor_catalogue::{Action, Rejected, class, cluster, node};
+use stor_catalogue::{Action, Rejected, class, node};
 use stor_decisions::placement;
 use stor_decisions::verdict::{Doubt, Verdict};
 use stor_replication::ids::ReplicaId;
@@ -60,7 +60,7 @@ async fn draft_removal(
             replica,
         });
     };
-    reject_data_loss(&volume, &[replica], &evidence, options)?;
+    let loss = reject_data_loss(&volume, &[replica], &evidence, options)?;
     let removal = Action::RemoveReplica(RemoveReplica {
         volume: volume.row.volume,
         replica,
@@ -71,10 +71,7 @@ async fn draft_removal(
     )];
     let mut actions = Vec::new();
     let is_dead = !volume.row.in_sync().any(|id| id == replica) || !view.observations.online(&member.node);
-    if is_dead
-        && cluster::feature_version(view.rows()).await? >= PROTECTION
-        && view.check(&removal).await?.is_ok()
-    {
+    if is_dead && view.check(&removal).await?.is_ok() {
         let (class, nodes) = (class_of(view, &volume).await?, inventory(view).await?);
         actions.extend(placement::redirect_move(&volume, replica, class.as_ref(), &nodes));
         steps.extend(
@@ -84,7 +81,7 @@ async fn draft_removal(
         );
     }
     actions.push(removal);
-    Ok(Draft::of_several(actions, steps))
+    Ok(Draft::of_several(actions, steps).with_consequences(loss))
 }
 
 /// The volume's class, unless it was deleted.
@@ -197,20 +194,30 @@ pub(super) async fn guard(attempt: &mut Attempt<'_>, name: &str, removed: &[Repl
 
 /// Rejects the removal of replicas if no good one would remain. Force overrides that. In a protected volume, it only
 /// decides between replicas that differ.
+/// With force, it returns the loss for the plan instead.
 pub(super) fn reject_data_loss(
     volume: &Volume,
     removed: &[ReplicaId],
     evidence: &Evidence,
     options: Options,
-) -> Result<()> {
+) -> Result<Option<Consequence>> {
     let Err(risk) = evidence.check_removal(volume, removed) else {
-        return Ok(());
+        return Ok(None);
     };
     let name = &volume.name;
+    let loss = |message: String| {
+        Ok(Some(
+            ConsequenceKind::DeletesData
+                .because(message)
+                .about(volume.row.volume),
+        ))
+    };
     match risk {
         Risk::NotGood(objection) if objection.verdict == Verdict::Suspect(Doubt::Differs) => {
             if options.force {
-                return Ok(());
+                return loss(format!(
+                    "The replicas of volume {name} differ, and the only correct one may be given up."
+                ));
             }
             return Err(OperationError::Conflict(Explanation::boxed(
                 format!("this might be the only correct replica of volume {name}"),
@@ -221,7 +228,11 @@ pub(super) fn reject_data_loss(
                 "repair the mismatches first, or add --force if you know that this replica is the damaged one",
             )));
         }
-        _ if options.force && !volume.protected => return Ok(()),
+        _ if options.force && !volume.protected => {
+            return loss(format!(
+                "No good replica of volume {name} is known to remain, so its data may be lost."
+            ));
+        }
         _ if options.force => {
             return Err(Rejected::Protected {
                 object: Object::new(Kind::Volume, name),

@@ -2,22 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_api::objects::{RestoreRequest, RestoreSpec};
+use stor_api::objects::RestoreSpec;
 use stor_api::{name, size};
-use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::snapshot::{self, CloneSpec, CloneVolume, Restore, Snapshot};
 use stor_catalogue::volume::{self, NewVolume, Placement, StoredVolumeSpec, Volume, VolumeFormat};
-use stor_catalogue::{Action, Outcome, cluster};
+use stor_catalogue::{Action, Outcome};
 use stor_decisions::placement;
 use stor_decisions::verdict::snapshot::{judge, readers, sources_to_check};
 use stor_replication::ids::{Lineage, VolumeId};
 use uuid::Uuid;
 
-use super::lookup::{class_of, require_snapshot, require_volume};
-use super::placing::{inventory, no_placement, requested_nodes};
-use super::restore_targets::{is_readable, targets};
+use super::lookup::{class_of, require_snapshot, require_unreserved, require_volume};
+use super::placing::{no_placement, requested_nodes};
+use super::restore_targets::{inventory_without_trash, is_readable, targets};
 use super::volume_create::{first_properties, min_in_sync, normalize_spec};
-use super::{Draft, OperationError, Options, Result, Running, run};
+use super::{Draft, OperationError, Options, Result, Running, copies, run};
 use crate::cluster::{Context, ReadView};
 
 const ADD_ROOM: &str = "add a node or pool that satisfies the placement rules or bring one back online, free some \
@@ -28,21 +27,21 @@ pub fn restore<'a>(
     ctx: &'a Context,
     volume: &'a str,
     name: &'a str,
-    request: RestoreRequest,
+    spec: RestoreSpec,
     options: Options,
 ) -> Running<'a> {
     Box::pin(async move {
-        let properties = first_properties(&request.properties)?;
-        let (spec, nodes) = request.into_parts();
+        let properties = first_properties(&spec.properties)?;
         name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
-        let nodes = requested_nodes(&nodes)?;
+        let nodes = requested_nodes(&spec.nodes)?;
         let (spec, nodes, properties) = (&spec, &nodes, &properties);
         let running = run(ctx, options, |attempt| {
             Box::pin(async move {
                 let view = attempt.view().await?;
                 let row = require_snapshot(view, volume, name).await?;
+                require_unreserved(view, &spec.name).await?;
                 let mut restore = draft(view, &row, spec, nodes).await?;
-                restore.new.properties.clone_from(properties);
+                restore.new.properties.extend(properties.clone());
                 let step = format!("create volume {} from snapshot {volume}@{name}", spec.name);
                 Ok(Draft::new(Action::RestoreSnapshot(restore), vec![step]))
             })
@@ -58,6 +57,7 @@ pub fn clone(ctx: &Context, command: CloneVolume, options: Options) -> Running<'
         Box::pin(async move {
             let view = attempt.view().await?;
             let (source, spec) = (command.snapshot.volume.clone(), restore_spec(&command.into));
+            require_unreserved(view, &spec.name).await?;
             let action = Action::CloneVolume(command);
             // A repeated request needs no placement.
             if view.check(&action).await?? == Outcome::Created {
@@ -72,9 +72,10 @@ pub fn clone(ctx: &Context, command: CloneVolume, options: Options) -> Running<'
 async fn check_clone_placement(view: &mut ReadView, source: &str, spec: &RestoreSpec) -> Result<()> {
     let source = require_volume(view, source).await?;
     let mut stored = volume_spec(spec, source.row.size, source.spec.tenant.clone())?;
-    let rules = placement_rules(view, &mut stored, Some(&source), 1).await?;
+    inherit(view, &source, spec, &mut stored).await?;
+    let rules = placement_rules(view, (spec, &stored), Some(&source), 1).await?;
     min_in_sync(stored.min_in_sync, rules.replicas)?;
-    let found = placement::place_by_transfer(&rules, &inventory(view).await?);
+    let found = placement::place_by_transfer(&rules, &inventory_without_trash(view).await?);
     found.map(drop).map_err(|rejection| {
         let title = format!(
             "cannot create volume {} as a clone of volume {}",
@@ -93,7 +94,7 @@ pub(crate) async fn draft_clone(
 ) -> Result<Restore> {
     let mut restore = draft(view, snapshot_row, &restore_spec(clone_spec), &BTreeSet::new()).await?;
     (restore.new.id, restore.new.lineage) = (clone_spec.id, clone_spec.lineage);
-    restore.new.properties.clone_from(&clone_spec.properties);
+    restore.new.properties.extend(clone_spec.properties.clone());
     Ok(restore)
 }
 
@@ -108,6 +109,7 @@ fn restore_spec(clone_spec: &CloneSpec) -> RestoreSpec {
         spread: clone_spec.anti_affinity.clone(),
         together: clone_spec.affinity.clone(),
         min_in_sync: clone_spec.min_in_sync,
+        ..RestoreSpec::default()
     }
 }
 
@@ -115,7 +117,7 @@ fn restore_spec(clone_spec: &CloneSpec) -> RestoreSpec {
 pub fn volume_spec(spec: &RestoreSpec, source: u64, tenant: Option<String>) -> Result<StoredVolumeSpec> {
     normalize_spec(StoredVolumeSpec {
         size: size_of(spec, source)?,
-        class: spec.class.clone(),
+        class: spec.class.clone().filter(|class| !class.is_empty()),
         replicas: spec.replicas,
         pool: spec.pool.clone(),
         tags: spec.tags.clone(),
@@ -162,36 +164,53 @@ pub(super) async fn draft(
         properties: BTreeMap::new(),
     };
     let mut restore = unplaced(new, row);
+    let source = volume::volume(view.rows(), row.volume).await?;
+    if let Some(source) = &source {
+        restore.new.properties = inherit(view, source, spec, &mut restore.new.spec).await?;
+    }
     let copies = judge(row, None, &view.observations).len();
     if copies == 0 || volume::volume_named(view.rows(), &spec.name).await?.is_some() {
         // Applying the command decides whether an existing volume matches the request, and reports why no
         // snapshot replica is ready.
         return Ok(restore);
     }
-    let source = volume::volume(view.rows(), row.volume).await?;
-    let mut rules = placement_rules(view, &mut restore.new.spec, source.as_ref(), copies).await?;
+    let mut rules = placement_rules(view, (spec, &restore.new.spec), source.as_ref(), copies).await?;
     rules.nodes.clone_from(nodes);
     place(view, row, rules, restore).await
 }
 
-/// The rules for a copy of `source`. It also gives a tenant's copy its class. Without a count or a class, the copy has
-/// as many replicas as its source, or `fallback` if that is gone.
+/// [`copies::inherit`] for a source that exists.
+async fn inherit(
+    view: &mut ReadView,
+    volume: &Volume,
+    request: &RestoreSpec,
+    spec: &mut StoredVolumeSpec,
+) -> Result<BTreeMap<String, String>> {
+    let source = copies::Source {
+        name: volume.trash.as_ref().map_or(&volume.name, |trash| &trash.name),
+        spec: &volume.spec,
+        properties: &volume.properties,
+    };
+    copies::inherit(view, source, (&request.name, request.class.as_deref()), spec).await
+}
+
+/// The rules for a copy of `source`. Without a count or a class, the copy has as many replicas as its source, or
+/// `fallback` if that is gone.
 async fn placement_rules(
     view: &mut ReadView,
-    spec: &mut StoredVolumeSpec,
+    (request, spec): (&RestoreSpec, &StoredVolumeSpec),
     source: Option<&Volume>,
     fallback: usize,
 ) -> Result<placement::PlacementSpec> {
-    if spec.tenant.is_some() {
-        let inherited = source.and_then(|volume| volume.spec.class.clone());
-        spec.class = super::ceiling::class_of_copy(view, inherited, spec.class.take()).await?;
-    }
     let class = class_of(view, spec).await?;
     let mut rules = placement::placement_spec(spec, class.as_ref());
-    rules.checksums = source.is_some_and(Volume::has_checksums);
     if spec.replicas.is_none() && class.is_none() {
-        let lasting = source.map(Volume::lasting_replicas);
-        rules.replicas = lasting.filter(|count| *count > 0).unwrap_or(fallback);
+        let lasting = source.map(Volume::lasting_replicas).filter(|count| *count > 0);
+        rules.replicas = if copies::inherits_nothing(request.class.as_deref()) {
+            placement::default_replicas(&rules, &inventory_without_trash(view).await?).into()
+        } else {
+            lasting.unwrap_or(fallback)
+        };
     }
     Ok(rules)
 }
@@ -247,11 +266,9 @@ async fn place(
         .iter()
         .map(|one| (one.id, one.copy))
         .collect();
-    spec.checksums = source.as_ref().is_some_and(Volume::has_checksums);
     spec.clones = snapshot::clones_by_pool(view.rows(), row).await?;
-    let nodes = inventory(view).await?;
-    let may_transfer = cluster::feature_version(view.rows()).await? >= FAULT_RECOVERY
-        && is_readable(row, &view.observations);
+    let nodes = inventory_without_trash(view).await?;
+    let may_transfer = is_readable(row, &view.observations);
     let local =
         placement::place_from_snapshot(&spec, &copies, &targets(&nodes, row, &view.observations, false));
     restore.transfer = local.is_err() && may_transfer;

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::backup::{Address, Queued, find_volume_record};
 use super::lookup::require_volume;
 use super::volume_update::check_capacity;
-use super::{Done, Draft, OperationError, Options, Result, submit};
+use super::{Done, Draft, Explanation, OperationError, Options, Result, submit};
 use crate::cluster::{Context, ReadView};
 
 /// Checks that the volume's pools have room for a backup that is larger, and records them.
@@ -42,6 +42,17 @@ pub fn restore<'a>(
         let mut view = ctx.read_view().await?;
         let volume = require_volume(&mut view, name).await?;
         let source = &record.description;
+        let damaged = backup::damaged(view.rows(), Some(address.remote)).await?;
+        if let Some(damage) = damaged.iter().find(|one| one.snapshot_id == source.snapshot_id) {
+            return Err(OperationError::Conflict(Explanation::boxed(
+                format!(
+                    "cannot overwrite volume {name} with backup {}, which is damaged",
+                    source.backup
+                ),
+                format!("The restore would stop halfway: {}.", damage.reason),
+                "use another backup; if this one was repaired, check it with `storctl backup verify` first",
+            )));
+        }
         super::ceiling::check_class(&mut view, source.class.as_deref(), volume.spec.class.as_deref()).await?;
         let origin = if source.volume_id == volume.row.volume.0 {
             ""

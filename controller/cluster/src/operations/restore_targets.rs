@@ -1,12 +1,44 @@
 //! The pools that have space for a restore. Unlike a new volume, a restored one needs space from the start.
 
 use stor_api::size;
+use stor_catalogue::expendable::{self, Part};
 use stor_catalogue::snapshot::{Snapshot, SnapshotReplicaPhase};
+use stor_decisions::expendable::allocated;
 use stor_decisions::observed::Observations;
 use stor_decisions::placement::{FULL_PERCENT, Node, Pool, Report};
 use stor_decisions::verdict::snapshot::readers;
-use stor_proto::Features;
 use stor_proto::satellite::SnapshotReplicaState;
+
+use super::Result;
+use super::placing::inventory;
+use crate::cluster::ReadView;
+
+/// The nodes and pools for a volume that needs space from the start. That of the default trash counts as free.
+pub(super) async fn inventory_without_trash(view: &mut ReadView) -> Result<Vec<Node>> {
+    let mut nodes = inventory(view).await?;
+    for one in expendable::replicas(view.rows(), Part::All).await? {
+        let node = nodes.iter_mut().find(|node| node.name == one.node);
+        let pool = node.and_then(|node| node.pools.iter_mut().find(|pool| pool.name == one.pool));
+        if let Some(Report::Space { capacity, free }) = pool.map(|pool| &mut pool.report) {
+            *free = free
+                .saturating_add(allocated(&one, &view.observations))
+                .min(*capacity);
+        }
+    }
+    Ok(nodes)
+}
+
+/// The nodes and pools for a volume whose replicas take `data_bytes` from the start.
+pub(super) async fn inventory_for(view: &mut ReadView, data_bytes: u64) -> Result<Vec<Node>> {
+    if data_bytes == 0 {
+        return inventory(view).await;
+    }
+    let mut nodes = inventory_without_trash(view).await?;
+    for pool in nodes.iter_mut().flat_map(|node| &mut node.pools) {
+        exclude_if_filled(pool, data_bytes);
+    }
+    Ok(nodes)
+}
 
 /// Whether a connected node can serve the snapshot to others. A full pool can.
 pub(super) fn is_readable(snapshot: &Snapshot, observed: &Observations) -> bool {
@@ -33,10 +65,6 @@ pub(super) fn targets(
         let Some(node_report) = observed.node(&node.name) else {
             continue;
         };
-        if transfer && !node_report.features.contains(Features::SNAPSHOT_TRANSFER) {
-            node.excluded
-                .get_or_insert_with(|| "its satellite is too old to fetch a snapshot".to_owned());
-        }
         for pool in &mut node.pools {
             let mut copies = snapshot.replicas.values();
             let local = copies
@@ -57,7 +85,7 @@ pub(super) fn targets(
 }
 
 /// Excludes a pool that `needed` more bytes would fill.
-pub(super) fn exclude_if_filled(pool: &mut Pool, needed: u64) {
+fn exclude_if_filled(pool: &mut Pool, needed: u64) {
     let Report::Space { capacity, free } = pool.report else {
         return;
     };

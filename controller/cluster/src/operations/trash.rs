@@ -1,23 +1,61 @@
 //! Which deletions go to the trash, and the commands that give a volume a name: undelete and rename.
 
+use std::collections::BTreeMap;
+
 use stor_api::name::linstor::DRBD_NAME_PROPERTY;
 use stor_api::{kubernetes, name};
 use stor_catalogue::annotation::{self, AnnotationKind};
+use stor_catalogue::feature_version::DEFAULT_TRASH;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::volume::{
     self, NameVolume, TrashVolume, Volume, VolumeFilter, VolumePhase, WithSnapshots,
 };
-use stor_catalogue::{Action, Rejected, mirror};
+use stor_catalogue::{Action, Rejected, class, cluster, mirror};
 use stor_decisions::protection;
 
 use super::lookup::require_volume;
-use super::replicas::class_of;
 use super::{Draft, Explanation, OperationError, Options, Result, Running, run};
 use crate::cluster::{Context, ReadView};
+
+/// How long the trash keeps something.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Keep {
+    pub(super) seconds: u64,
+    /// Nobody has set that time.
+    pub(super) is_default: bool,
+}
+
+/// How long the trash keeps the data of a volume with this class and these properties.
+pub(super) async fn keep(
+    ctx: &Context,
+    view: &mut ReadView,
+    class: Option<&str>,
+    properties: &BTreeMap<String, String>,
+) -> Result<Keep> {
+    let of_class = match class {
+        Some(name) => class::class(view.rows(), name)
+            .await?
+            .and_then(|class| class.spec.keep_deleted),
+        None => None,
+    };
+    let chosen = protection::keep_seconds(properties, of_class);
+    let is_default = chosen.is_none() && has_default_trash(view).await?;
+    let default = is_default.then(|| ctx.cluster().policy.timeouts.default_trash.as_secs());
+    Ok(Keep {
+        seconds: chosen.or(default).unwrap_or(0),
+        is_default,
+    })
+}
+
+/// Whether every controller has the commands of the default trash.
+pub(super) async fn has_default_trash(view: &mut ReadView) -> Result<bool> {
+    Ok(cluster::feature_version(view.rows()).await? >= DEFAULT_TRASH)
+}
 
 /// The command that moves a volume to the trash, or `None` if a deletion removes it at once. Every request that
 /// deletes a volume asks here.
 pub async fn draft_deletion(
+    ctx: &Context,
     view: &mut ReadView,
     volume: &Volume,
     expect: Option<u64>,
@@ -26,15 +64,15 @@ pub async fn draft_deletion(
     if volume.phase == VolumePhase::Deleting || volume.is_unused() {
         return Ok(None);
     }
-    let of_class = class_of(view, volume).await?.and_then(|class| class.keep_deleted);
-    let keep_seconds = protection::keep_seconds(&volume.properties, of_class);
+    let keep = keep(ctx, view, volume.spec.class.as_deref(), &volume.properties).await?;
     let args = TrashVolume {
         name: volume.name.clone(),
         expect,
-        keep_seconds,
+        keep_seconds: keep.seconds,
         snapshots,
+        is_expendable: keep.is_default,
     };
-    Ok((keep_seconds > 0 || volume.trash.is_some()).then_some(Action::TrashVolume(args)))
+    Ok((keep.seconds > 0 || volume.trash.is_some()).then_some(Action::TrashVolume(args)))
 }
 
 /// Finds a volume in the trash by its former name, its present name or its ID. It never chooses among several.
@@ -82,7 +120,7 @@ pub async fn draft_undelete(
         None => find(view, key).await?,
     };
     let former = volume.trash.as_ref().map_or(&volume.name, |trash| &trash.name);
-    command(&volume, name.unwrap_or_else(|| former.clone()), expect)
+    command(view, &volume, name.unwrap_or_else(|| former.clone()), expect).await
 }
 
 /// Renames a volume. A repeated request finds the volume under its new name.
@@ -115,7 +153,7 @@ async fn draft_rename(
         Err(missing @ OperationError::NotFound(_)) => {
             let renamed = require_volume(view, &new).await.ok();
             let renamed = renamed.filter(|one| one.former_names.last().is_some_and(|last| last == old));
-            return command(&renamed.ok_or(missing)?, new, None);
+            return command(view, &renamed.ok_or(missing)?, new, None).await;
         }
         found => found?,
     };
@@ -126,11 +164,17 @@ async fn draft_rename(
         )));
     }
     // Of two renames at once, the second must find that the old name is gone.
-    command(&volume, new, expect.or(Some(volume.row.revision)))
+    command(view, &volume, new, expect.or(Some(volume.row.revision))).await
 }
 
-fn command(volume: &Volume, to: String, expect: Option<u64>) -> Result<NameVolume> {
+async fn command(
+    view: &mut ReadView,
+    volume: &Volume,
+    to: String,
+    expect: Option<u64>,
+) -> Result<NameVolume> {
     name::check(name::Kind::Volume, &to).map_err(OperationError::invalid)?;
+    super::lookup::require_unreserved(view, &to).await?;
     Ok(NameVolume {
         volume: volume.row.volume,
         expect,

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_api::objects::{Checksums, PlacementVerdict, VolumeRequest};
+use stor_api::objects::{Checksums, PlacementVerdict, VolumeSpec};
 use stor_api::{name, size};
 use stor_catalogue::volume::{self, NewVolume, Placement, StoredVolumeSpec, VolumeFormat};
-use stor_catalogue::{Action, class};
-use stor_decisions::observed::Observations;
+use stor_catalogue::{Action, Outcome, class};
 use stor_decisions::placement;
 use stor_replication::ids::{Lineage, VolumeId};
 use stor_replication::volume_row::MAX_REPLICAS;
@@ -14,14 +13,15 @@ use uuid::Uuid;
 
 use super::lookup::class_of;
 use super::placing::{inventory, no_placement, requested_nodes, visible};
+use super::restore_targets::inventory_for;
 use super::{Done, Draft, OperationError, Options, Result, Running, consequences, run};
 use crate::cluster::{Context, ReadView};
 
 /// Creates a volume. A tenant's volume always belongs to that tenant.
-pub fn create(ctx: &Context, spec: VolumeRequest, options: Options) -> Running<'_> {
+pub fn create(ctx: &Context, spec: VolumeSpec, options: Options) -> Running<'_> {
     Box::pin(async move {
         let (name, owner) = (spec.name.clone(), spec.tenant.clone());
-        let mut done = create_with(ctx, spec, &|_, _| {}, &Action::CreateVolume, options).await?;
+        let mut done = create_with(ctx, spec, &Action::CreateVolume, options).await?;
         if let Done::Planned(plan) = &mut done
             && !plan.steps.is_empty()
         {
@@ -31,11 +31,10 @@ pub fn create(ctx: &Context, spec: VolumeRequest, options: Options) -> Running<'
     })
 }
 
-/// Like [`create`], on the nodes that `restrict` leaves and with the command that `action` builds.
+/// Like [`create`], with the command that `action` builds.
 pub(super) async fn create_with(
     ctx: &Context,
-    spec: VolumeRequest,
-    restrict: &(dyn Fn(&mut placement::Node, &Observations) + Sync),
+    spec: VolumeSpec,
     action: &(dyn Fn(NewVolume) -> Action + Sync),
     options: Options,
 ) -> Result<Done> {
@@ -59,7 +58,7 @@ pub(super) async fn create_with(
         nodes,
         format,
         checksums,
-        restrict,
+        data_bytes: 0,
     };
     let action = |new| {
         let properties = properties.clone();
@@ -83,7 +82,7 @@ pub fn first_properties(given: &BTreeMap<String, String>) -> Result<BTreeMap<Str
 
 /// The format of a requested volume. Without a sector size, that of the class applies. A repeated request still
 /// matches its volume after the class has changed.
-pub(super) async fn format_of(ctx: &Context, request: &VolumeRequest) -> Result<VolumeFormat> {
+pub(super) async fn format_of(ctx: &Context, request: &VolumeSpec) -> Result<VolumeFormat> {
     let mut sector_size = request.sector_size;
     if let (None, Some(class)) = (sector_size, &request.class) {
         let mut view = ctx.read_view().await?;
@@ -107,8 +106,8 @@ pub(super) struct Needs<'a> {
     pub(super) format: VolumeFormat,
     /// Whether it has checksums, if the request says so.
     pub(super) checksums: Option<bool>,
-    /// Excludes a node, or some of its pools.
-    pub(super) restrict: &'a (dyn Fn(&mut placement::Node, &Observations) + Sync),
+    /// The space that each replica takes from the start.
+    pub(super) data_bytes: u64,
 }
 
 /// Places a new volume and proposes the command that `action` builds for it.
@@ -126,7 +125,17 @@ pub(super) async fn place(
             Ok(Draft::new(action(new), steps).placed(placement))
         })
     });
-    running.await
+    let done = running.await?;
+    if matches!(done, Done::Applied(Outcome::Created)) {
+        super::expendable::wait_for_room(ctx, name).await;
+    }
+    Ok(done)
+}
+
+/// The number of replicas of a class that asks for none. `class` has its other settings.
+pub async fn default_replicas(view: &mut ReadView, class: &class::StoredClassSpec) -> Result<u8> {
+    let rules = placement::placement_spec(&StoredVolumeSpec::default(), Some(class));
+    Ok(placement::default_replicas(&rules, &inventory(view).await?))
 }
 
 /// Checks a number of replicas.
@@ -139,7 +148,7 @@ pub fn check_replicas(replicas: u8) -> Result<u8> {
     Ok(replicas)
 }
 
-fn check_spec(spec: VolumeRequest) -> Result<(String, StoredVolumeSpec)> {
+fn check_spec(spec: VolumeSpec) -> Result<(String, StoredVolumeSpec)> {
     name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
     let converted = StoredVolumeSpec {
         size: size::check_volume(spec.size_bytes).map_err(OperationError::invalid)?,
@@ -174,23 +183,31 @@ async fn draft(
     spec: &StoredVolumeSpec,
     needs: &Needs<'_>,
 ) -> Result<(NewVolume, Vec<PlacementVerdict>)> {
+    super::lookup::require_unreserved(view, name).await?;
     let class = class_of(view, spec).await?;
     let existing = volume::volume_named(view.rows(), name).await?;
     let checksums = if let Some(volume) = &existing {
         // A repeated request still matches its volume after the default has changed.
         needs.checksums.unwrap_or(volume.has_checksums())
     } else {
-        let requested = needs
-            .checksums
-            .or(class.as_ref().and_then(|class| class.checksums));
-        super::checksums::choose(view, name, requested).await?
+        let of_class = class.as_ref().and_then(|class| class.checksums);
+        needs.checksums.or(of_class).unwrap_or(true)
     };
-    let placement_spec = placement::PlacementSpec {
-        checksums,
+    let mut placement_spec = placement::PlacementSpec {
         near: needs.near.clone(),
         nodes: needs.nodes.clone(),
         ..placement::placement_spec(spec, class.as_ref())
     };
+    let nodes = match &existing {
+        Some(_) => Vec::new(),
+        None => inventory_for(view, needs.data_bytes).await?,
+    };
+    if spec.replicas.is_none() && class.is_none() {
+        placement_spec.replicas = match &existing {
+            Some(volume) => volume.lasting_replicas().max(placement_spec.replicas),
+            None => placement::default_replicas(&placement_spec, &nodes).into(),
+        };
+    }
     let min_in_sync = min_in_sync(spec.min_in_sync, placement_spec.replicas)?;
     let mut new = NewVolume {
         id: VolumeId(Uuid::now_v7()),
@@ -205,10 +222,6 @@ async fn draft(
     };
     if existing.is_some() {
         return Ok((new, Vec::new()));
-    }
-    let mut nodes = inventory(view).await?;
-    for node in &mut nodes {
-        (needs.restrict)(node, &view.observations);
     }
     let found = placement::place(&placement_spec, &nodes).map_err(|rejection| {
         let title = format!(

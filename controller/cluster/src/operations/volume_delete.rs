@@ -21,7 +21,7 @@ use super::{Attempt, Draft, OperationError, Options, Result, Running, attach, co
 use crate::cluster::{Context, ReadView};
 
 /// A request to delete a volume.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Request {
     /// Volume name.
     pub name: String,
@@ -31,6 +31,20 @@ pub struct Request {
     pub with_snapshots: bool,
     /// The volume is in the trash, and leaves it for good.
     pub is_purge: bool,
+}
+
+impl Request {
+    /// The commands name the volume, so one that a user has confirmed must expect the revision that was compared.
+    fn bound_to(&self, ctx: &Context, row: &Volume) -> Self {
+        Self {
+            expect: self.expect.or(ctx.confirmed().map(|_| row.row.revision)),
+            ..self.clone()
+        }
+    }
+}
+
+fn has_changed(rejected: &Rejected) -> bool {
+    matches!(rejected, Rejected::Revision { .. })
 }
 
 /// Deletes a volume, or moves it to the trash. With force, this does not wait for its nodes.
@@ -60,7 +74,7 @@ pub fn retire<'a>(ctx: &'a Context, name: &'a str, expect: Option<u64>, options:
                     force: None,
                 })
             } else {
-                let trash = trash::draft_deletion(view, &row, expect, WithSnapshots::Keep).await?;
+                let trash = trash::draft_deletion(ctx, view, &row, expect, WithSnapshots::Keep).await?;
                 trash.unwrap_or(Action::DeferVolumeDeletion(DeferVolumeDeletion { name, expect }))
             };
             Ok(Draft::new(action, vec![step]))
@@ -78,10 +92,12 @@ async fn deletable(view: &mut ReadView, name: &str) -> Result<(Volume, bool)> {
     Ok((row, absent))
 }
 
-async fn draft(attempt: &mut Attempt<'_>, request: &Request) -> Result<Draft> {
+async fn draft(attempt: &mut Attempt<'_>, given: &Request) -> Result<Draft> {
+    let ctx = attempt.ctx;
     let view = attempt.view().await?;
-    let (row, absent) = deletable(view, &request.name).await?;
-    let trash = to_trash(view, &row, request, request.expect).await?;
+    let (row, absent) = deletable(view, &given.name).await?;
+    let request = &given.bound_to(ctx, &row);
+    let trash = to_trash(ctx, view, &row, request, request.expect).await?;
     let (action, steps) = if let Some(action) = trash.filter(|_| !absent) {
         (action, vec![trash_step(&row)])
     } else {
@@ -96,7 +112,10 @@ async fn draft(attempt: &mut Attempt<'_>, request: &Request) -> Result<Draft> {
         }));
         (action, steps)
     };
-    let draft = Draft::new(action, steps).continuing();
+    let mut draft = Draft::new(action, steps).continuing();
+    if given.expect.is_none() {
+        draft = draft.again_if(has_changed);
+    }
     Ok(if !absent && is_attached(&row) {
         draft
     } else {
@@ -104,10 +123,12 @@ async fn draft(attempt: &mut Attempt<'_>, request: &Request) -> Result<Draft> {
     })
 }
 
-async fn draft_forced(attempt: &mut Attempt<'_>, request: &Request) -> Result<Draft> {
+async fn draft_forced(attempt: &mut Attempt<'_>, given: &Request) -> Result<Draft> {
+    let ctx = attempt.ctx;
+    let row = require_volume(attempt.view().await?, &given.name).await?;
+    let request = &given.bound_to(ctx, &row);
     let expect = attempt.expected(request.expect);
     let view = attempt.view().await?;
-    let row = require_volume(view, &request.name).await?;
     require_unlocked(&row, view)?;
     let attachments = status::user_attachments(&row, &view.observations);
     // Do not advise a detach if the deletion would be rejected anyway.
@@ -119,7 +140,14 @@ async fn draft_forced(attempt: &mut Attempt<'_>, request: &Request) -> Result<Dr
     let fence = |one: &Attachment| format!("detach the volume from node {} and fence its engine", one.node);
     let mut actions = Vec::new();
     // The detaches change the revision, so the first check below is the one that compares it.
-    let trash = to_trash(view, &row, request, expect.filter(|_| attachments.is_empty())).await?;
+    let trash = to_trash(
+        ctx,
+        view,
+        &row,
+        request,
+        expect.filter(|_| attachments.is_empty()),
+    )
+    .await?;
     if let Some(trash) = trash {
         // The trash takes only a detached volume. The deletion has the same guards, apart from that one.
         if is_attached(&row) && !attempt.ctx.has_committed() {
@@ -140,7 +168,10 @@ async fn draft_forced(attempt: &mut Attempt<'_>, request: &Request) -> Result<Dr
     Ok(Draft::of_several(actions, steps)
         .with_consequences(fencing.map(|message| ConsequenceKind::InterruptsIo.because(message)))
         .continuing()
-        .again_if(attach::has_view_changed)
+        .again_if(match given.expect {
+            Some(_) => attach::has_view_changed,
+            None => |rejected| has_changed(rejected) || attach::has_view_changed(rejected),
+        })
         .explained(explain))
 }
 
@@ -179,6 +210,7 @@ async fn for_good(
 
 /// Returns the command that moves the volume to the trash instead, if it goes there.
 async fn to_trash(
+    ctx: &Context,
     view: &mut ReadView,
     row: &Volume,
     request: &Request,
@@ -189,7 +221,7 @@ async fn to_trash(
         (false, true) => WithSnapshots::Delete,
         (false, false) => WithSnapshots::Refuse,
     };
-    trash::draft_deletion(view, row, expect, snapshots).await
+    trash::draft_deletion(ctx, view, row, expect, snapshots).await
 }
 
 fn trash_step(row: &Volume) -> String {

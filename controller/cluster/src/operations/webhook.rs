@@ -86,7 +86,7 @@ pub fn message(format: WebhookFormat, kind: &str, lines: &[String], data: &Value
     let body = match format {
         WebhookFormat::Text => json!({ "text": text }),
         WebhookFormat::Teams => adaptive_card(lines),
-        _ => json!({ "type": kind, "timestamp": now(), "text": text, "data": data }),
+        WebhookFormat::Standard => json!({ "type": kind, "timestamp": now(), "text": text, "data": data }),
     };
     Message {
         id: format!("msg_{}", Uuid::now_v7().simple()),
@@ -133,8 +133,10 @@ pub fn deliver<'a>(
     message: &'a Message,
 ) -> BoxFuture<'a, WebhookDelivery> {
     Box::pin(async move {
-        let mut delivery = WebhookDelivery::default();
-        delivery.time = now().to_string();
+        let mut delivery = WebhookDelivery {
+            time: now().to_string(),
+            ..WebhookDelivery::default()
+        };
         (delivery.delivered, delivery.result) =
             post(spec, message).await.unwrap_or_else(|reason| (false, reason));
         let mut deliveries = cluster.webhook_deliveries();

@@ -18,6 +18,8 @@ pub(super) enum Failure {
     NotStarted(String),
     /// An object in the remote is missing or corrupt.
     Damage(String, Findings),
+    /// The remote has no space left.
+    Full(String),
     /// Any other cause.
     Final(String),
 }
@@ -28,7 +30,8 @@ impl Failure {
         let mut summaries = observed
             .backup_job(job.id)
             .flat_map(|(_, status)| serde_json::from_slice(&status.summary));
-        match summaries.find(|summary: &Summary| summary.found_damage) {
+        match summaries.find(|summary: &Summary| summary.found_damage || summary.is_remote_full) {
+            Some(summary) if summary.is_remote_full => Self::Full(reason),
             Some(summary) => Self::Damage(reason, summary.findings),
             None => Self::Final(reason),
         }
@@ -40,7 +43,11 @@ pub(super) async fn finish(
     job: &Job,
     result: Result<Summary, Failure>,
 ) -> sqlx::Result<Action> {
-    let discard = matches!(result, Err(Failure::Damage(..) | Failure::Final(_)));
+    let discard = matches!(
+        result,
+        Err(Failure::Damage(..) | Failure::Full(_) | Failure::Final(_))
+    );
+    let is_remote_full = matches!(result, Err(Failure::Full(_)));
     let found_damage = matches!(result, Err(Failure::Damage(..)));
     let found_rival = result.as_ref().is_ok_and(|summary| summary.rival.is_some());
     let higher_sequence = result.as_ref().ok().and_then(|summary| summary.higher_sequence);
@@ -66,9 +73,12 @@ pub(super) async fn finish(
             };
             (result, prune(conn, job, summary).await?)
         }
-        Err(Failure::NotStarted(reason) | Failure::Damage(reason, _) | Failure::Final(reason)) => {
-            (JobResult::failed(reason), None)
-        }
+        Err(
+            Failure::NotStarted(reason)
+            | Failure::Damage(reason, _)
+            | Failure::Full(reason)
+            | Failure::Final(reason),
+        ) => (JobResult::failed(reason), None),
     };
     Ok(Action::FinishBackupJob(Box::new(JobEnd {
         id: job.id,
@@ -76,6 +86,7 @@ pub(super) async fn finish(
         result,
         prune,
         discard,
+        is_remote_full,
         found_damage,
         found_rival,
         record,

@@ -26,6 +26,8 @@ pub(super) async fn prune(
         return Ok(None);
     };
     let mut owned = summary.owned;
+    let deleted = backup::deleted(conn, &job.remote).await?;
+    owned.retain(|backup| deleted.iter().all(|one| one.snapshot_id != backup.snapshot_id));
     owned.sort_by_key(|backup| std::cmp::Reverse((backup.rank, backup.planned)));
     let damaged = backup::damaged(conn, Some(&job.remote)).await?;
     for backup in &mut owned {
@@ -34,6 +36,7 @@ pub(super) async fn prune(
     let member = |backup: &OwnedBackup| OwnedSnapshot {
         id: SnapshotId(backup.snapshot_id),
         planned: backup.planned,
+        is_requested: !backup.is_marker && schedule::is_requested(&backup.name),
         content: if backup.is_damaged {
             Content::Damaged(Loss::default())
         } else {

@@ -10,13 +10,12 @@ use stor_api::objects::CATALOGUE_VOLUME;
 use stor_backup::job::{Overwrite, Summary, Task as JobTask};
 use stor_catalogue::backup::{self, AssignBackupJob, Job};
 use stor_catalogue::node::{self, NodeKind};
-use stor_catalogue::remote::{self, StoredRemoteSpec};
+use stor_catalogue::remote::{self};
 use stor_catalogue::replica::ReplicaPhase;
 use stor_catalogue::snapshot::{self, SnapshotPhase};
 use stor_catalogue::{Action, volume};
 use stor_decisions::observed::Observations;
 use stor_decisions::verdict::snapshot::readers;
-use stor_proto::Features;
 use stor_proto::satellite::{BackupJobState, ReplicaState};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
@@ -221,9 +220,7 @@ impl Dispatcher {
             .and_then(|report| report.backup_jobs.get(&job.id))
             .filter(|status| job.overwrite().is_none_or(|task| task.epoch == status.epoch))
         else {
-            let remote = remote_of(conn, job).await?;
-            let is_downgraded = observed.node(node).is_some() && !observed.can_access(node, &remote);
-            return Ok((is_downgraded || observed.silence(node) >= REASSIGN_AFTER).then(|| assign(job, None)));
+            return Ok((observed.silence(node) >= REASSIGN_AFTER).then(|| assign(job, None)));
         };
         let result = match status.state() {
             BackupJobState::Running => return Ok(None),
@@ -235,20 +232,8 @@ impl Dispatcher {
                 return Ok(Some(assign(job, None)));
             }
             BackupJobState::Failed => Err(Failure::reported(job, observed, status.error.clone())),
-            BackupJobState::Done => match serde_json::from_slice::<Summary>(&status.summary) {
-                Ok(summary)
-                    if !summary.is_full && matches!(&job.task, JobTask::Backup(wanted) if wanted.full) =>
-                {
-                    Err(Failure::Final(
-                        "the backup is incremental, because its node is too old for a full one; upgrade the \
-                     satellites, and back up again under a new name"
-                            .to_owned(),
-                    ))
-                }
-                other => other.map_err(|error| {
-                    Failure::Final(format!("node {node} reported an invalid result: {error}"))
-                }),
-            },
+            BackupJobState::Done => serde_json::from_slice::<Summary>(&status.summary)
+                .map_err(|error| Failure::Final(format!("node {node} reported an invalid result: {error}"))),
         };
         finish(conn, job, result).await.map(Some)
     }
@@ -299,50 +284,25 @@ impl Dispatcher {
             Ok(Some(nodes)) => nodes,
             other => return Ok(other.map(|_| None)),
         };
-        let remote = remote_of(conn, job).await?;
         let failed = self.failed_on.get(&job.id);
         nodes.retain(|node| failed.is_none_or(|failed| failed.iter().all(|(other, _)| other != node)));
-        if matches!(&job.task, JobTask::Backup(new) if !new.lineage.is_default()) {
-            // An older satellite would write the record without its lineage.
-            nodes.retain(|node| {
-                observed
-                    .node(node)
-                    .is_none_or(|report| report.features.contains(Features::MIRRORS))
-            });
-        }
         let may_return =
             |node: &String| observed.node(node).is_none() && observed.silence(node) < NODE_TIMEOUT;
         if !nodes
             .iter()
-            .any(|node| observed.can_access(node, &remote) || may_return(node))
+            .any(|node| observed.node(node).is_some() || may_return(node))
         {
             return Ok(Err(Failure::Final(
                 match failed.and_then(|failed| failed.last()) {
                     Some((_, reason)) => reason.clone(),
-                    None => "the nodes that could run the job are offline, or their satellites are too old"
-                        .to_owned(),
+                    None => "the nodes that could run the job are offline".to_owned(),
                 },
             )));
         }
-        // An older satellite would write the record without its sequence number and its configuration.
-        let is_current = |node: &String| {
-            observed
-                .node(node)
-                .is_some_and(|one| one.features.contains(Features::SITES))
-        };
-        if matches!(job.task, JobTask::Backup(_)) && nodes.iter().any(is_current) {
-            nodes.retain(is_current);
-        }
         let load = |node: &String| jobs_on.get(node).copied().unwrap_or(0);
-        nodes.retain(|node| observed.can_access(node, &remote) && load(node) < MAX_JOBS_PER_NODE);
+        nodes.retain(|node| observed.node(node).is_some() && load(node) < MAX_JOBS_PER_NODE);
         Ok(Ok(nodes.into_iter().min_by_key(load)))
     }
-}
-
-/// A remote cannot be deleted while it has unfinished jobs.
-async fn remote_of(conn: &mut SqliteConnection, job: &Job) -> sqlx::Result<StoredRemoteSpec> {
-    let remote = remote::remote(conn, &job.remote).await?;
-    Ok(remote.ok_or(sqlx::Error::RowNotFound)?.spec)
 }
 
 /// The nodes that have what a job needs. Returns `None` while its snapshot is being created, or the reason why
@@ -393,7 +353,6 @@ async fn restore_obstacle(
     else {
         return Ok(None);
     };
-    let remote = remote_of(conn, job).await?;
     let obstacles = volume.row.in_sync().filter_map(|id| {
         volume
             .locations
@@ -402,10 +361,6 @@ async fn restore_obstacle(
         let node = &volume.row.replicas.get(&id)?.node;
         if observed.silence(node) >= NODE_TIMEOUT {
             return Some((format!("node {node} is offline"), true));
-        }
-        if observed.runs_backups(node) && !observed.can_access(node, &remote) {
-            let reason = format!("the satellite of node {node} is too old for the remote's settings");
-            return Some((reason, false));
         }
         let status = observed.node(node)?.backup_jobs.get(&job.id)?;
         if matches!(

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::SqliteConnection;
+use stor_catalogue::Action;
 use stor_catalogue::checksums::{ChecksumPhase, ChecksumsObserved, LostSectorsObserved, MAX_LOST_SECTORS};
-use stor_catalogue::feature_version::CHECKSUMS;
 use stor_catalogue::pool::{self, PoolCounters, PoolErrorsObserved};
 use stor_catalogue::scrub::StartScrub;
 use stor_catalogue::snapshot::{self, SnapshotChecked, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
 use stor_catalogue::volume::Volume;
-use stor_catalogue::{Action, cluster};
 use stor_decisions::checksums;
 use stor_decisions::observed::Observations;
 use stor_replication::ids::VolumeId;
@@ -35,9 +34,6 @@ impl Recorder {
         observed: &Observations,
         rate: u64,
     ) -> sqlx::Result<Vec<Action>> {
-        if cluster::feature_version(conn).await? < CHECKSUMS {
-            return Ok(Vec::new());
-        }
         let mut actions = pool_errors(conn, observed).await?;
         for volume in volumes.iter().filter(|one| one.is_steady()) {
             actions.extend(conversion(volume, observed));
@@ -133,7 +129,7 @@ pub(super) fn lost_sectors(volume: &Volume, observed: &Observations) -> Option<A
 fn snapshot_results(volume: &Volume, observed: &Observations) -> impl Iterator<Item = Action> {
     volume.snapshot_checks.iter().filter_map(|check| {
         let report = observed.snapshot_replica(&check.node, check.snapshot, check.replica)?;
-        let state = checksums::snapshot_state(Some(check), report, !observed.lacks_checksums(&check.node));
+        let state = checksums::snapshot_state(Some(check), report);
         (state != check.state).then_some(Action::SnapshotChecked(SnapshotChecked {
             snapshot: check.snapshot,
             replica: check.replica,
@@ -172,7 +168,7 @@ async fn new_snapshot_damage(
                     replica,
                     expect: None,
                     rate,
-                    state: checksums::snapshot_state(None, report, true),
+                    state: checksums::snapshot_state(None, report),
                     unverified: false,
                 }));
             }

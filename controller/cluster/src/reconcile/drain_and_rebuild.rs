@@ -18,7 +18,9 @@ pub(super) fn actions(steps: Vec<Step>) -> Vec<Action> {
         .count();
     let mut left = MAX_CONCURRENT_REBUILDS.saturating_sub(in_progress);
     let due = |step: Step| match step.action {
-        EvacuationAction::Abandon(action) | EvacuationAction::Redirect(action) => Some(*action),
+        EvacuationAction::Abandon(action)
+        | EvacuationAction::Redirect(action)
+        | EvacuationAction::GiveWay(action) => Some(*action),
         EvacuationAction::Replace(action, ..) if left > 0 => {
             left -= 1;
             Some(*action)

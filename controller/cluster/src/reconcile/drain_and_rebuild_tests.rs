@@ -162,7 +162,6 @@ pub(super) fn inventory() -> Vec<placement::Node> {
                 free: 8192,
             },
         }],
-        lacks_checksums: false,
     };
     ["s1", "s2", "s3"].map(node).to_vec()
 }

@@ -124,7 +124,7 @@ fn full_pool_is_not_treated_as_failed() {
     };
     assert!(!has_failed(&report(false, 100)));
     assert!(has_failed(&report(true, 100)));
-    assert!(has_failed(&report(false, 0)), "as release 0.1.0 reports it");
+    assert!(has_failed(&report(false, 0)), "it waits for its predecessor");
 }
 
 #[test]

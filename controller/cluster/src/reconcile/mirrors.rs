@@ -9,13 +9,12 @@ use futures_util::FutureExt as _;
 use stor_backup::Record;
 use stor_backup::job::History;
 use stor_backup::site::Claim;
+use stor_catalogue::Action;
 use stor_catalogue::cluster_name::Clusters;
-use stor_catalogue::feature_version::SITES;
 use stor_catalogue::mirror::{self, AdvanceMirrors, Mirror, MirrorStep};
 use stor_catalogue::remote::{self, Remote};
 use stor_catalogue::snapshot::{self, RollBack};
 use stor_catalogue::volume::{Volume, VolumePhase};
-use stor_catalogue::{Action, cluster};
 use stor_decisions::mirror::{Facts, Setting, decide};
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
@@ -47,7 +46,7 @@ struct Watch {
     history: Option<Result<Vec<Record>, String>>,
     attempted: Option<Instant>,
     /// The claim for the volumes of a promotion, of which this is the first.
-    claim: Option<(Claim, Request<Option<Uuid>>)>,
+    claim: Option<(Claim, Request<Uuid>)>,
 }
 
 /// A request to a remote that runs beside the passes.
@@ -137,7 +136,6 @@ impl Mirrors {
         }
         let setting = Setting {
             clusters: &Clusters::load(view.rows()).await?,
-            has_sites: cluster::feature_version(view.rows()).await? >= SITES,
             groups: &mirror::groups(view.rows()).await?,
         };
         let mut steps = Vec::new();
@@ -204,7 +202,7 @@ impl Mirrors {
         let result = result_of(request)?;
         watch.claim = None;
         Some(match result {
-            Ok(Some(other)) if other != clusters.own => MirrorStep::Withdraw(format!(
+            Ok(other) if other != clusters.own => MirrorStep::Withdraw(format!(
                 "the promotion was given up: cluster {} has claimed it first",
                 clusters.label(other)
             )),
@@ -245,7 +243,7 @@ impl Mirrors {
 }
 
 /// Claims the promotions in parts, each of which fits into the time for a request.
-async fn claim_all(cluster: Arc<Cluster>, remote: Remote, all: Claim) -> operations::Result<Option<Uuid>> {
+async fn claim_all(cluster: Arc<Cluster>, remote: Remote, all: Claim) -> operations::Result<Uuid> {
     let branches = Vec::from_iter(all.branches);
     for part in branches.chunks(MAX_CLAIMS) {
         let claim = Claim {
@@ -253,11 +251,11 @@ async fn claim_all(cluster: Arc<Cluster>, remote: Remote, all: Claim) -> operati
             branches: part.iter().copied().collect(),
         };
         let claimant = remote_request::claim(&cluster, &remote.spec, claim).await?;
-        if claimant != Some(all.cluster) {
+        if claimant != all.cluster {
             return Ok(claimant);
         }
     }
-    Ok(Some(all.cluster))
+    Ok(all.cluster)
 }
 
 /// Completes the start of a job, and fails if the catalogue would reject it, so that the user learns why.

@@ -45,6 +45,7 @@ mod task;
 mod tests;
 mod transfers;
 mod trash;
+mod trash_space;
 mod unfinished;
 mod waits;
 mod webhooks;
@@ -92,6 +93,8 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
             Box::new(trash::TrashExpiry::new()),
             Box::new(index_reload::IndexReload::default()),
         ],
+        // Clients fill a pool within seconds.
+        vec![Box::new(trash_space::TrashSpace::default())],
         // A removal waits for disks, which may hang.
         vec![Box::new(removals::GuardedRemovals::default())],
         vec![Box::new(engine_rollout::EngineRollout::new())],

@@ -8,6 +8,7 @@ use stor_catalogue::attachment::{Attachment, ChangeSecondary, SecondaryChange};
 use stor_catalogue::volume::Volume;
 use stor_decisions::drbd_device;
 use stor_decisions::observed::Observations;
+use stor_decisions::offline_use::is_detach_abandoned;
 use stor_proto::satellite::DeviceUse;
 
 use crate::mutations::Mutation;
@@ -27,7 +28,7 @@ pub(super) fn decide(volumes: &[Volume], observed: &Observations, leader_uptime:
         };
         // A lost node cannot confirm its detach.
         let lost = volume.secondaries.iter().filter(|(node, attachment)| {
-            attachment.detaching && observed.is_detach_abandoned(node, volume.row.volume, leader_uptime)
+            attachment.detaching && is_detach_abandoned(volume, node, observed, leader_uptime)
         });
         actions.extend(
             lost.map(|(node, attachment)| change(node, attachment, SecondaryChange::Detach { force: true })),

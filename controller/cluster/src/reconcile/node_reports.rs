@@ -10,6 +10,7 @@ use stor_catalogue::pool::PoolsObserved;
 use stor_catalogue::replica::{PendingReplica, ReplicaPhase, ReplicasObserved};
 use stor_catalogue::volume::Volume;
 use stor_decisions::observed::Observations;
+use stor_decisions::offline_use::is_detach_abandoned;
 use stor_proto::satellite::ReplicaState;
 
 /// Records replicas whose creation or deletion has finished, with one command per node.
@@ -101,7 +102,7 @@ pub(super) fn lost_owners(
                 .row
                 .owner
                 .as_ref()
-                .is_some_and(|owner| observed.is_detach_abandoned(owner, volume.row.volume, leader_uptime))
+                .is_some_and(|owner| is_detach_abandoned(volume, owner, observed, leader_uptime))
         })
         .map(|volume| {
             Action::Detach(Detach {

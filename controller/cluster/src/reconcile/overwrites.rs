@@ -7,7 +7,6 @@ use stor_backup::job::Overwrite;
 use stor_catalogue::snapshot::{self, SnapshotPhase};
 use stor_catalogue::volume;
 use stor_decisions::observed::Observations;
-use stor_proto::Features;
 use stor_proto::satellite::EngineState;
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
@@ -82,11 +81,6 @@ pub(super) async fn node(
     else {
         return Ok(Ok(Next::Queue));
     };
-    if !report.features.contains(Features::MIRRORS) {
-        return Ok(Err(
-            "a satellite is too old to restore into a volume; upgrade the satellites".to_owned(),
-        ));
-    }
     // The job's own deadline ends the wait for a suspended engine.
     let is_up = observed
         .engine(node, row.volume, row.view.epoch.0)

@@ -153,6 +153,7 @@ pub(super) fn deferred_deletions(volumes: &[Volume]) -> Vec<Action> {
                 expect,
                 keep_seconds: trash.keep_seconds.unwrap_or_default(),
                 snapshots: WithSnapshots::Keep,
+                is_expendable: trash.is_expendable,
             }),
             None => Action::DeleteVolume(DeleteVolume {
                 name,

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stor_catalogue::feature_version::POOL_DISKS;
+use stor_catalogue::Action;
 use stor_catalogue::pool::{self, Pool, PoolExtended, PoolIdentified, PoolIdentity};
-use stor_catalogue::{Action, cluster};
 use stor_proto::satellite::PoolStatus;
 
 use super::{MAX_PROPOSALS_PER_PASS, Pass, Task, Trigger};
@@ -27,9 +26,6 @@ impl Task for PoolDisks {
         Box::pin(async move {
             let mut view = cluster.local_read_view().await?;
             let mut actions = Vec::new();
-            if cluster::feature_version(view.rows()).await? < POOL_DISKS {
-                return Ok(actions);
-            }
             for pool in pool::pools(view.rows()).await?.iter().filter(|pool| pool.ready) {
                 let node = view.observations.node(&pool.spec.node);
                 if let Some(report) = node.and_then(|node| node.pool(pool)) {

@@ -28,6 +28,18 @@ pub(super) fn revoked(known: &RevokedKeys, observed: &Observations) -> Option<Ac
     })
 }
 
+/// Whether a majority of the storage nodes has exactly the catalogue's trust bundle, and so knows no further
+/// revocation. One of them was online at any revocation that a majority has seen.
+pub(super) fn knows_revocations(nodes: &[Node], observed: &Observations, digest: &str) -> bool {
+    let storage = nodes.iter().filter(|node| node.kind == NodeKind::Storage);
+    let agrees = |node: &&Node| {
+        observed
+            .node(&node.name)
+            .is_some_and(|report| report.trust_digest == digest)
+    };
+    2 * storage.clone().filter(agrees).count() > storage.count()
+}
+
 /// Returns the next recovery command. `maybe_stale` holds all possibly stale rows, and `known` the ids of all
 /// volumes in the catalogue.
 pub(super) fn decide(

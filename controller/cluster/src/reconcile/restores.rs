@@ -4,11 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use stor_catalogue::feature_version::FAULT_RECOVERY;
+use stor_catalogue::Action;
 use stor_catalogue::replica::{PendingReplica, ReplicaPhase};
 use stor_catalogue::snapshot::{self, RetryRestore};
 use stor_catalogue::volume::{self, Volume};
-use stor_catalogue::{Action, cluster};
 use stor_decisions::observed::Observations;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::SnapshotId;
@@ -32,7 +31,7 @@ pub(super) async fn retry(
         .map(|one| one.volume.to_string())
         .collect();
     let mut actions = Vec::new();
-    if ids.is_empty() || cluster::feature_version(view.rows()).await? < FAULT_RECOVERY {
+    if ids.is_empty() {
         return Ok(actions);
     }
     for volume in volume::volumes(view.rows(), &Vec::from_iter(ids)).await? {

@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use stor_catalogue::feature_version::SLOW_REPLICAS;
+use stor_catalogue::Action;
 use stor_catalogue::snapshot::{self, DropSnapshotReplica, SnapshotFilter};
 use stor_catalogue::volume::{self, Volume};
-use stor_catalogue::{Action, cluster};
 use stor_decisions::placement::slow_replicas::SlowReplicas;
 use stor_decisions::policy::Policy;
 use stor_decisions::status;
@@ -62,9 +61,7 @@ async fn scan(
         .await?;
     actions.truncate(MAX_PROPOSALS_PER_PASS);
     actions.extend(snapshot_replicas(&mut view, &unsteady).await?);
-    if !events.is_empty() && cluster::feature_version(view.rows()).await? >= SLOW_REPLICAS {
-        actions.extend(events);
-    }
+    actions.extend(events);
     actions.extend(replace_slow(&mut view, slow, &rows, cluster.policy, now).await?);
     Ok(actions)
 }

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use sqlx::SqliteConnection;
-use stor_catalogue::feature_version::SITES;
 use stor_catalogue::schedule::{self, PruneSnapshots, RunBatch, Schedule, StartScheduleRun};
 use stor_catalogue::snapshot::MAX_GROUP_SIZE;
-use stor_catalogue::{Action, cluster, recovery};
+use stor_catalogue::{Action, recovery};
 use stor_decisions::schedule::{due_run, expired, rewind, yields_to_previous_run};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
@@ -62,7 +61,6 @@ pub(crate) async fn decide(conn: &mut SqliteConnection, now: Timestamp) -> sqlx:
     let mut actions = Vec::new();
     for one in &schedules {
         if let Some(rewind) = rewind(one, now)
-            && cluster::feature_version(conn).await? >= SITES
             && !schedule::is_running(conn, one).await?
         {
             actions.push(Action::RewindSchedule(rewind));

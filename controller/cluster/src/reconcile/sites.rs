@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_backup::site::{self, Exchange, Site};
-use stor_catalogue::cluster::feature_version;
 use stor_catalogue::command::By;
-use stor_catalogue::feature_version::CLUSTER_NAMES;
 use stor_catalogue::mirror::{AdvanceMirrors, DeleteMirrorGroup, MirrorGroup, MirrorStep, RemoteFindings};
 use stor_catalogue::remote::Remote;
 use stor_catalogue::{Action, recovery};
@@ -37,7 +35,7 @@ pub(super) struct Sites {
 
 #[derive(Debug, Default)]
 struct Watch {
-    request: Option<(Site, Request<Option<site::Sites>>)>,
+    request: Option<(Site, Request<site::Sites>)>,
     ended: Option<Instant>,
     has_failed: bool,
     /// What the remote last accepted or refused as this cluster's file.
@@ -89,20 +87,16 @@ impl Watch {
             return self.others.clear();
         };
         self.sent = sent;
-        self.is_exclusive = sites
-            .as_ref()
-            .and_then(|one| one.is_exclusive)
-            .or(self.is_exclusive);
-        let both = "so two clusters that promote at the same time can both succeed";
-        self.risk = Some(match &sites {
-            None => Some(format!("the satellites are too old to claim a promotion, {both}")),
-            Some(sites) if sites.write_error.is_some() => {
-                Some("this cluster cannot write to the remote, so a promotion needs --force".to_owned())
-            }
-            Some(_) => (self.is_exclusive == Some(false))
-                .then(|| format!("the remote ignores conditional writes, {both}")),
-        });
-        self.others = sites.unwrap_or_default().others;
+        self.is_exclusive = sites.is_exclusive.or(self.is_exclusive);
+        let risk = if sites.write_error.is_some() {
+            Some("this cluster cannot write to the remote, so a promotion needs --force")
+        } else {
+            (self.is_exclusive == Some(false)).then_some(
+                "the remote ignores conditional writes, so two clusters that promote at the same time can both succeed",
+            )
+        };
+        self.risk = Some(risk.map(str::to_owned));
+        self.others = sites.others;
     }
 
     /// Starts an exchange if this cluster has news, or waits for those of others.
@@ -150,9 +144,6 @@ impl Sites {
     async fn reconcile(&mut self, cluster: &Arc<Cluster>) -> Result<Vec<Action>, ClusterError> {
         let mut view = cluster.local_read_view().await?;
         let mut local = Local::load(&mut view).await?;
-        if !local.has_sites {
-            return Ok(Vec::new());
-        }
         let (mut before, mut actions) = (std::mem::take(&mut self.remotes), Vec::new());
         let mut groups = Vec::new();
         for (remote, _) in &local.remotes {
@@ -175,18 +166,11 @@ impl Sites {
             );
             self.remotes.insert(key, watch);
         }
-        let names: Vec<_> = self
+        let names = self
             .remotes
             .values()
-            .flat_map(|watch| local.clusters.learn(&watch.others))
-            .collect();
-        if !names.is_empty() && feature_version(view.rows()).await? >= CLUSTER_NAMES {
-            actions.extend(
-                names
-                    .into_iter()
-                    .map(|(id, name)| Action::RecordClusterName { id, name }),
-            );
-        }
+            .flat_map(|watch| local.clusters.learn(&watch.others));
+        actions.extend(names.map(|(id, name)| Action::RecordClusterName { id, name }));
         let others = self.remotes.values().flat_map(|watch| &watch.others);
         *stor_host::lock(&cluster.standbys) = others.flat_map(|site| site.standbys.keys().copied()).collect();
         let is_kept = |id: &Uuid| groups.iter().any(|one| one.id == *id);

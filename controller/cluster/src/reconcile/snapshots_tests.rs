@@ -7,7 +7,6 @@ use stor_catalogue::snapshot::{
     SnapshotReplicasObserved,
 };
 use stor_decisions::observed::NodeReport;
-use stor_proto::Features;
 use stor_proto::satellite::{EngineStatus, FreezeProgress, FreezeStatus, SnapshotReplicaStatus, Status};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View};
 use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
@@ -323,7 +322,7 @@ fn group_is_frozen_together_and_confirmed_only_by_a_thaw() {
     use FreezePhase::{Confirmed, Held, Requested, Skipped};
     use FreezeProgress::{Failed, Frozen, NotMounted, Starting, Thawed};
     let now = Instant::now();
-    let advance = |phase, progress: [FreezeProgress; 2], features| {
+    let advance = |phase, progress: [FreezeProgress; 2]| {
         let group = [1, 2].map(|n| Snapshot {
             freeze: Some(phase),
             ..snapshot(n, SnapshotPhase::Creating)
@@ -341,10 +340,7 @@ fn group_is_frozen_together_and_confirmed_only_by_a_thaw() {
             freezes: freezes.collect(),
             ..Status::default()
         };
-        let report = NodeReport {
-            features,
-            ..NodeReport::new(status, now, String::new())
-        };
+        let report = NodeReport::new(status, now, String::new());
         let observed = Observations::new([("k1".to_owned(), Arc::new(report))].into(), now);
         let phases = freeze::advance(&group.each_ref(), &volumes, &observed);
         phases.map(|all| all.into_iter().map(|(_, phase)| phase).collect::<Vec<_>>())
@@ -358,14 +354,8 @@ fn group_is_frozen_together_and_confirmed_only_by_a_thaw() {
         (Held, [Thawed, Failed], None),
         (Held, [Thawed, NotMounted], None),
     ] {
-        assert_eq!(
-            advance(phase, progress, Features::SUPPORTED).ok(),
-            expected,
-            "{phase:?} {progress:?}"
-        );
+        assert_eq!(advance(phase, progress).ok(), expected, "{phase:?} {progress:?}");
     }
-    let refusal = advance(Requested, [Starting; 2], Features::default()).unwrap_err();
-    assert!(refusal.contains("too old"), "{refusal}");
 }
 
 #[test]

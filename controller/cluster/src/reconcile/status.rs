@@ -85,6 +85,7 @@ pub fn summarize<'a>(
             volumes: &volumes,
             tombstones: &tombstones
                 .iter()
+                .filter(|row| !row.is_expendable)
                 .map(|row| status::tombstone(row, observed))
                 .collect::<Vec<_>>(),
             snapshots: &snapshots,

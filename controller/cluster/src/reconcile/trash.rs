@@ -1,4 +1,4 @@
-//! The purge of volumes whose time in the trash has ended.
+//! The purge of everything whose time in the trash has ended.
 //!
 //! Both the wall clock and the time that leaders have counted must say so. A clock that jumps ahead therefore purges
 //! at most one [`TICK`] early, and the time without a leader does not count.
@@ -6,17 +6,23 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stor_backup::job::Deletion;
+use stor_catalogue::backup::{self, NewJob};
+use stor_catalogue::expendable::{self, GiveUp, Part};
 use stor_catalogue::volume::{self, DeleteVolumeAndSnapshots};
 use stor_catalogue::{Action, recovery};
-use stor_decisions::recovery::stale_reason;
+use uuid::Uuid;
 
+use super::trash_space::may_purge;
 use super::{MAX_PROPOSALS_PER_PASS, Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError, now};
 
 /// How often the counted time is recorded. A new leader loses at most this much of it.
 const TICK: Duration = Duration::from_mins(1);
 
-/// The task that purges expired volumes.
+const MAX_BACKUPS_PER_PASS: u64 = 32;
+
+/// The task that purges what has expired.
 pub(super) struct TrashExpiry {
     /// The time before this instant is recorded, or the trash was empty.
     counted: Instant,
@@ -44,8 +50,9 @@ impl TrashExpiry {
         if recovery::must_retain(view.rows()).await? {
             return Ok(actions);
         }
-        for volume in volume::expired_trash(view.rows(), &now(), clock + seconds).await? {
-            let is_current = stale_reason(&volume, &view.observations).is_none();
+        let (now, clock) = (now(), clock + seconds);
+        let mut purges = Vec::new();
+        for volume in volume::expired_trash(view.rows(), &now, clock).await? {
             let action = Action::DeleteVolumeAndSnapshots(DeleteVolumeAndSnapshots {
                 name: volume.name,
                 // It may have been undeleted and deleted again meanwhile.
@@ -53,9 +60,22 @@ impl TrashExpiry {
                 absent: false,
                 force: None,
             });
-            if is_current && actions.len() < MAX_PROPOSALS_PER_PASS && view.check(&action).await?.is_ok() {
+            purges.push((volume.row.volume, action));
+        }
+        for item in expendable::items(view.rows(), Part::Expired(&now, clock)).await? {
+            purges.push((item.volume, Action::GiveUp(GiveUp { item, reason: None })));
+        }
+        for (volume, action) in purges {
+            if actions.len() < MAX_PROPOSALS_PER_PASS && may_purge(&mut view, volume, &action).await? {
                 actions.push(action);
             }
+        }
+        for one in backup::expired(view.rows(), (&now, clock), MAX_BACKUPS_PER_PASS).await? {
+            actions.push(Action::DeleteBackup(NewJob {
+                id: Uuid::now_v7(),
+                remote: one.remote,
+                subject: Deletion::of(one.volume_id, one.backup, one.snapshot_id),
+            }));
         }
         Ok(actions)
     }

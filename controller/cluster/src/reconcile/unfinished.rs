@@ -9,11 +9,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::node::{self, EvacuationMode, Node};
 use stor_catalogue::snapshot::Snapshot;
 use stor_catalogue::volume::{self, VolumeFilter, unfinished};
-use stor_catalogue::{Action, ca, cluster, pool, replica, snapshot};
+use stor_catalogue::{Action, ca, pool, replica, snapshot};
 use stor_decisions::observed::Observations;
 use stor_decisions::placement::evacuation;
 use stor_decisions::policy::Timeouts;
@@ -166,16 +165,14 @@ async fn actions(
     actions.extend(pending_changes::deferred_deletions(
         &unfinished.ready_for_deletion,
     ));
-    if cluster::feature_version(view.rows()).await? >= FAULT_RECOVERY {
-        let conditions = pool::conditions(view.rows()).await?;
-        actions.extend(drain_and_rebuild::record_failures(&conditions, &observed));
-    }
+    let conditions = pool::conditions(view.rows()).await?;
+    actions.extend(drain_and_rebuild::record_failures(&conditions, &observed));
     let failures = failures(cluster, &mut view).await?;
     actions.extend(drain_and_rebuild::actions(
         plan_evacuation(&mut view, &evacuated, &failures).await?,
     ));
     actions.truncate(MAX_PROPOSALS_PER_PASS);
-    actions.extend(recovery_actions(&mut view, &nodes, &observed).await?);
+    actions.extend(recovery_actions(cluster, &mut view, &nodes, &observed).await?);
     Ok(actions)
 }
 
@@ -219,6 +216,7 @@ async fn abandoned_deletions(
 /// Returns the commands for the recovery after a catalogue restore. Does nothing outside a recovery, because
 /// it scans all reports of all nodes.
 async fn recovery_actions(
+    cluster: &Cluster,
     view: &mut ReadView,
     nodes: &[Node],
     observed: &Observations,
@@ -232,10 +230,20 @@ async fn recovery_actions(
     let maybe_stale = volume::volumes_matching(view.rows(), VolumeFilter::MaybeStale).await?;
     let known = volume::volume_ids(view.rows()).await?;
     if timeline.in_recovery {
-        let revoked = ca::revoked(view.rows()).await?;
+        let revoked = ca::known_revocations(view.rows()).await?;
         // Recover revocations first: nodes stop reporting them when the recovery is complete.
         if let Some(action) = recovery::revoked(&revoked, observed) {
             return Ok(vec![action]);
+        }
+        if stor_catalogue::revocation::held_before(view.rows())
+            .await?
+            .is_some()
+        {
+            let issuing = cluster.credentials.authority().certificate_pem();
+            let digest = ca::trust_bundle(view.rows(), &issuing).await?.digest();
+            if recovery::knows_revocations(nodes, observed, &digest) {
+                return Ok(vec![Action::ResumeAccess]);
+            }
         }
     }
     Ok(recovery::decide(&maybe_stale, &known, nodes, &timeline, observed))

@@ -8,8 +8,6 @@ use futures_util::future::join_all;
 use serde_json::json;
 use stor_api::objects::{Status, WebhookFormat};
 use stor_catalogue::Action;
-use stor_catalogue::cluster::feature_version;
-use stor_catalogue::feature_version::INTEGRATIONS;
 use stor_catalogue::webhook::{AdvanceWebhook, Message, Outbox, Webhook, webhooks};
 use stor_decisions::webhook::{Change, Timers, failing, is_failing};
 
@@ -99,8 +97,13 @@ impl Task for Webhooks {
                 return Ok(Vec::new());
             }
             let mut view = cluster.local_read_view().await?;
-            let rows = webhooks(view.rows()).await?;
-            let stores_failures = feature_version(view.rows()).await? >= INTEGRATIONS;
+            let mut rows = webhooks(view.rows()).await?;
+            if stor_catalogue::revocation::held_before(view.rows())
+                .await?
+                .is_some()
+            {
+                rows.clear();
+            }
             drop(view);
             self.timers
                 .retain(|name, _| rows.iter().any(|row| row.spec.name == *name));
@@ -110,7 +113,7 @@ impl Task for Webhooks {
             }
             // Alone in their pass, because a second change of an outbox would expect an outdated revision.
             let failures = sync_failures(cluster, &rows);
-            if stores_failures && !failures.is_empty() {
+            if !failures.is_empty() {
                 return Ok(failures);
             }
             // The read also confirms the leadership before anything is sent.

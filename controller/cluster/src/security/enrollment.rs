@@ -64,10 +64,8 @@ impl Service {
         let (Some(current), Some(_)) = (current, token.and_then(|token| token.tenant)) else {
             return Ok(false);
         };
-        let is_same_machine = match &request.current_key {
-            Some(key) => PublicKey::from_bytes(key).is_some_and(|key| key.id().0 == current),
-            None => duplicates.admitted_source(node) == joiner.source,
-        };
+        let is_same_machine =
+            PublicKey::from_bytes(request.current_key()).is_some_and(|key| key.id().0 == current);
         let last_report = view.observations.last(node).map(|report| report.at);
         let ran_beside =
             last_report.is_some_and(|at| duplicates.ran_beside(node, joiner, at, Instant::now()));

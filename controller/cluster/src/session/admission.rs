@@ -10,12 +10,13 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use stor_catalogue::feature_version::NODE_EXPIRY;
 use stor_catalogue::node::{self, Node, NodeReported, ReportedNodeInfo};
-use stor_catalogue::{Action, Kind, Object, Rejected, cluster};
+use stor_catalogue::{Action, Kind, Object, Rejected};
 use stor_decisions::observed::LOST_AFTER;
 use stor_decisions::observed::duplicates::Machine;
+use stor_host::release::TooOld;
 use stor_pki::{Identity, KeyId};
+use stor_proto::Features;
 use stor_proto::satellite::Hello;
 use tonic::Status;
 
@@ -25,7 +26,7 @@ use crate::security::enrollment;
 
 /// A session that has missed three heartbeats may be replaced.
 const SESSION_SILENCE_LIMIT: Duration = Duration::from_secs(3);
-/// How long to wait for the response to a probe. A dialling satellite up to release 0.4.0 times out after two seconds.
+/// How long to wait for the response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum stored length of a process id, in characters.
 const MAX_PROCESS_ID: usize = 64;
@@ -53,8 +54,8 @@ pub(super) async fn admit<'a>(
     let mut record_of_node = registered(cluster, node).await?;
     enrollment::check_key(cluster, &peer.who, &peer.key).await?;
     drop(permit);
-    let mut registration = wire::registration_data(hello);
-    registration.rejoins = registration.rejoins && supports_node_expiry(cluster).await?;
+    check_release(cluster, hello)?;
+    let registration = wire::registration_data(hello);
     let machine = Machine {
         source: peer.source,
         data_address: registration.data_address.clone(),
@@ -62,8 +63,7 @@ pub(super) async fn admit<'a>(
         process: hello.process.chars().take(MAX_PROCESS_ID).collect(),
     };
     let duplicates = &cluster.observed.duplicates;
-    // A satellite of release 0.1.0 does not store the decision, so the leader has to recognise it.
-    if hello.duplicate || hello.process.is_empty() && duplicates.is_known(node, &machine, Instant::now()) {
+    if hello.duplicate {
         return Err(reject_duplicate(cluster, node, &machine));
     }
     let busy = || {
@@ -113,13 +113,15 @@ async fn registered(cluster: &Cluster, node: &str) -> Result<(Node, Duration), S
     Ok((row, view.observations.silence(node)))
 }
 
-async fn supports_node_expiry(cluster: &Cluster) -> Result<bool, Status> {
-    let mut view = cluster
-        .local_read_view()
-        .await
-        .map_err(|e| error_status(cluster, &e))?;
-    let version = cluster::feature_version(view.rows()).await;
-    Ok(version.map_err(|e| error_status(cluster, &e.into()))? >= NODE_EXPIRY)
+/// Refuses a satellite that is older than the previous release. It goes on with its saved state, and keeps dialling.
+fn check_release(cluster: &Cluster, hello: &Hello) -> Result<(), Status> {
+    let is_supported = Features::shared_with(hello.features).contains(Features::PREVIOUS_RELEASE);
+    let refusal =
+        (!is_supported).then(|| TooOld::new(format!("the satellite of node {}", hello.node), &hello.version));
+    cluster.observed.set_refusal(&hello.node, refusal.clone());
+    refusal.map_or(Ok(()), |refusal| {
+        Err(Status::failed_precondition(refusal.to_string()))
+    })
 }
 
 fn unregistered(node: &str) -> Status {

@@ -4,7 +4,6 @@
 use sqlx::SqliteConnection;
 use stor_backup::job::{Assignment, Task};
 use stor_catalogue::{backup, remote, snapshot};
-use stor_proto::Features;
 use stor_proto::satellite::{BackupJobs, BackupSources};
 use stor_replication::ids::SnapshotId;
 
@@ -18,7 +17,6 @@ const MAX_RESTORES_PER_NODE: u64 = 4;
 pub(super) async fn load(
     conn: &mut SqliteConnection,
     (node, issuer): (&str, Issuer<'_>),
-    features: Features,
 ) -> Result<BackupJobs, sqlx::Error> {
     let (mut jobs, mut sources) = (Vec::new(), Vec::new());
     for job in backup::jobs_on(conn, node, MAX_RESTORES_PER_NODE).await? {
@@ -26,10 +24,6 @@ pub(super) async fn load(
         let remote = remote::remote(conn, &job.remote)
             .await?
             .ok_or(sqlx::Error::RowNotFound)?;
-        // The remote has changed since the assignment, and this satellite would bypass its proxy.
-        if remote.spec.has_routing() && !features.contains(Features::MIRRORS) {
-            continue;
-        }
         if let Task::Backup(description) = &job.task
             && let Some(snapshot) = snapshot::snapshot(conn, SnapshotId(description.snapshot_id)).await?
             && let Some((own, _)) = snapshot.replicas.iter().find(|(_, copy)| copy.node == node)

@@ -122,22 +122,6 @@ impl DesiredUpdates {
         self.note_tokens(&desired, scope.as_deref());
         self.peers.extend(peers);
         self.addresses.extend(addresses);
-        if !self.features.contains(Features::VOLUME_FORMATS) {
-            // A downgraded satellite would write plaintext to an encrypted volume.
-            desired
-                .engines
-                .retain(|engine| engine.sector_size == 0 && engine.wrapped_key.is_empty());
-        }
-        if !self.features.contains(Features::DRBD_DEVICES) {
-            for engine in &mut desired.engines {
-                (engine.drbd_name, engine.filesystem) = Default::default();
-            }
-        }
-        if !self.features.contains(Features::TARGETS) {
-            for engine in &mut desired.engines {
-                engine.target = None;
-            }
-        }
         desired.plain_data = self.plain_data;
         let message = match &mut self.sent {
             Some(sent) if self.features.contains(Features::DELTAS) => {

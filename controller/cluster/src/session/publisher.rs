@@ -7,7 +7,6 @@ use std::time::Duration;
 use stor_attach_token::Seconds;
 use stor_decisions::observed::HEARTBEAT;
 use stor_pki::KeyId;
-use stor_proto::Features;
 use stor_proto::satellite::{BackupJobs, TrustUpdate, from_controller};
 use tonic::Status;
 
@@ -29,7 +28,6 @@ pub(super) struct Publisher<'a> {
     key: &'a KeyId,
     out: &'a Outgoing,
     runs_backups: bool,
-    features: Features,
     desired: DesiredUpdates,
     /// The backup jobs that were sent last.
     sent_jobs: Option<BackupJobs>,
@@ -49,8 +47,7 @@ impl<'a> Publisher<'a> {
             node: session.node,
             key,
             out: session.out,
-            features: session.features,
-            runs_backups: session.features.contains(Features::BACKUPS) && !session.is_tenant_node,
+            runs_backups: !session.is_tenant_node,
             desired: DesiredUpdates::new(session.features, session.cluster.policy.plain_data),
             sent_jobs: None,
             sent_trust: None,
@@ -135,7 +132,7 @@ impl<'a> Publisher<'a> {
         };
         queue.set_published(self.desired.published());
         if self.runs_backups {
-            let jobs = backup_jobs::load(view.rows(), (self.node, issuer), self.features)
+            let jobs = backup_jobs::load(view.rows(), (self.node, issuer))
                 .await
                 .map_err(failed)?;
             if self.sent_jobs.as_ref() != Some(&jobs) {

@@ -49,7 +49,6 @@ impl StatusReceiver {
             };
         }
         let report = Arc::new(NodeReport {
-            features: self.features,
             software: Arc::clone(&self.software),
             ..NodeReport::new(status, Instant::now(), now().to_string())
         });

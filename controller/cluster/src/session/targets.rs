@@ -1,9 +1,24 @@
 //! The targets in a node's desired state. Only a target's gateway receives its secrets.
 
+use std::sync::LazyLock;
+
 use sqlx::SqliteConnection;
+use stor_api::objects::Secret;
+use stor_catalogue::revocation;
 use stor_catalogue::target::{self, Target, TargetPhase};
 use stor_catalogue::volume::Volume;
 use stor_proto::satellite as proto;
+
+use crate::target_input::generate_secret;
+
+/// The source of a secret that no initiator has. With it, an initiator keeps its session but cannot log in.
+static UNKNOWN: LazyLock<Option<[u8; 32]>> = LazyLock::new(|| {
+    Some(
+        ring::rand::generate(&ring::rand::SystemRandom::new())
+            .ok()?
+            .expose(),
+    )
+});
 
 /// Adds the targets of `volumes` to the engines of `desired`.
 pub(super) async fn add(
@@ -20,7 +35,11 @@ pub(super) async fn add(
             && let Some(engine) = engines.find(|one| one.volume.as_ref().is_some_and(|of| of.volume_id == id))
             && !engine.stop
         {
-            engine.target = target::target(conn, name).await?.map(message);
+            let mut found = target::target(conn, name).await?;
+            if let (Some(target), Some(_)) = (&mut found, revocation::held_before(conn).await?) {
+                target.spec.withhold_secrets();
+            }
+            engine.target = found.map(message);
         }
     }
     Ok(())
@@ -43,9 +62,12 @@ fn message(
         takeover: phase == TargetPhase::Published,
         name: spec.name,
         initiators: (spec.initiators.into_iter())
-            .map(|(name, secret)| proto::Initiator {
-                name,
-                secret: secret.unwrap_or_default().0,
+            .filter_map(|(name, secret)| {
+                let Secret(secret) = match secret {
+                    Some(secret) if secret.is_withheld() => generate_secret(spec.protocol, (*UNKNOWN)?),
+                    given => given.unwrap_or_default(),
+                };
+                Some(proto::Initiator { name, secret })
             })
             .collect(),
     }

@@ -9,7 +9,6 @@ use stor_catalogue::backup::{self, Job};
 use stor_catalogue::schedule;
 use stor_catalogue::snapshot::{self, SnapshotFilter};
 use stor_decisions::observed::{NodeReport, Observations};
-use stor_proto::Features;
 use stor_proto::satellite::{BackupJobState, BackupJobStatus, Status};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
@@ -54,10 +53,7 @@ fn reports(online: &[&str], jobs: &[BackupJobStatus], silence: Duration) -> Obse
         backup_jobs: jobs.to_vec(),
         ..Status::default()
     };
-    let report = Arc::new(NodeReport {
-        features: Features::SUPPORTED,
-        ..NodeReport::new(status, now, String::new())
-    });
+    let report = Arc::new(NodeReport::new(status, now, String::new()));
     let nodes = online
         .iter()
         .map(|node| ((*node).to_owned(), Arc::clone(&report)));
@@ -475,28 +471,4 @@ async fn damaged_backups_neither_count_for_retention_nor_expire_early() {
             .name,
         "b3,b1"
     );
-}
-
-#[tokio::test]
-async fn full_backup_fails_if_its_node_ignores_the_option() {
-    for is_full in [false, true] {
-        let mut c = with_remote(attached().await).await;
-        let new = NewSnapshot {
-            id: snap(1),
-            volume: "v1".into(),
-            name: "b".into(),
-        };
-        c.run(Action::CreateFullBackup(new_job(JOB, new))).await.unwrap();
-        row(c.run(ready(snap(1), 1, view())).await);
-        finish_queued(
-            &mut c,
-            BackupJobState::Done,
-            &Summary {
-                is_full,
-                ..Summary::default()
-            },
-        )
-        .await;
-        assert_eq!(job(&mut c, JOB).await.result.unwrap().error.is_none(), is_full);
-    }
 }

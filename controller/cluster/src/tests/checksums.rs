@@ -6,7 +6,6 @@ use std::time::Instant;
 use stor_catalogue::checksums::ChecksumPhase;
 use stor_catalogue::volume::Volume;
 use stor_decisions::observed::{NodeReport, Observations, SatelliteSoftware};
-use stor_proto::Features;
 use stor_proto::satellite::{
     ChecksumMode, EngineState, EngineStatus, PoolStatus, ReplicaChecksums, ReplicaState, ReplicaStatus,
     SnapshotReplicaState, SnapshotReplicaStatus, Status,
@@ -25,7 +24,6 @@ async fn scan(c: &mut Catalogue, process: &str, status: Status) -> Volume {
         ..SatelliteSoftware::default()
     });
     let report = Arc::new(NodeReport {
-        features: Features::SUPPORTED,
         software,
         ..NodeReport::new(status, Instant::now(), String::new())
     });
@@ -79,7 +77,6 @@ fn engine(lost: &[u64], disputed_offset: Option<u64>) -> Status {
         volume_id: id(1).to_string(),
         epoch: 1,
         state: EngineState::Serving.into(),
-        supports_checksums: true,
         lost_offsets: lost.to_vec(),
         disputed_offset,
         ..EngineStatus::default()
@@ -223,11 +220,6 @@ async fn pool_errors_add_up_across_restarts_and_stay_cleared() {
 async fn replica_of_a_repeated_snapshot_is_no_source_after_its_disk_has_left_the_in_sync_set() {
     for (is_repeated, expected) in [(false, &[0, 1][..]), (true, &[0])] {
         let mut c = attached().await;
-        c.run(Action::RaiseFeatureVersion {
-            to: stor_catalogue::feature_version::NEWEST,
-        })
-        .await
-        .unwrap();
         c.run(create_snapshots(1, "a", &[1])).await.unwrap();
         if is_repeated {
             let crash = Change::Detach {
@@ -281,10 +273,7 @@ fn a_node_converts_two_detached_volumes_at_a_time() {
         }));
         volumes.push(volume);
     }
-    let report = Arc::new(NodeReport {
-        features: Features::SUPPORTED,
-        ..NodeReport::new(status, Instant::now(), String::new())
-    });
+    let report = Arc::new(NodeReport::new(status, Instant::now(), String::new()));
     let observed = Observations::new(
         ["s1", "s2"]
             .map(|node| (node.to_owned(), Arc::clone(&report)))

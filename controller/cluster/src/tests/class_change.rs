@@ -48,7 +48,6 @@ pub(super) fn node(name: &str, tags: &[&str]) -> placement::Node {
         excluded: None,
         properties: BTreeMap::new(),
         pools: tags.iter().enumerate().map(pool).collect(),
-        lacks_checksums: false,
     }
 }
 

@@ -43,21 +43,15 @@ fn device(desired: &Desired) -> [&str; 2] {
 }
 
 #[tokio::test]
-async fn valid_device_properties_reach_the_attached_nodes_that_support_them() {
+async fn valid_device_properties_reach_the_attached_nodes() {
     let mut c = with_volume().await;
     c.run(shared("k1", 0)).await.unwrap();
     c.run(shared("s1", 1)).await.unwrap();
     let (signer, _) = stor_attach_token::Signer::generate().unwrap();
-    let mut sessions = [("k1", true), ("s1", true), ("k1", false)].map(|(node, is_new)| {
-        let features = if is_new {
-            Features::SUPPORTED
-        } else {
-            Features::DELTAS
-        };
+    let mut sessions = ["k1", "s1"].map(|node| {
         (
             (node, Issuer::new(&signer, node)),
-            is_new,
-            DesiredUpdates::new(features, false),
+            DesiredUpdates::new(Features::SUPPORTED, false),
         )
     });
     for (name, filesystem, expected) in [
@@ -67,12 +61,12 @@ async fn valid_device_properties_reach_the_attached_nodes_that_support_them() {
         ("v2", "xfs", ["", ""]),
     ] {
         c.run(set(name, filesystem)).await.unwrap();
-        for (session, is_new, updates) in &mut sessions {
+        for (session, updates) in &mut sessions {
             let queue = ChangeQueue::default();
             queue.add(DesiredChanges::unmarked(id(1)));
             assert!(queue.wait_for(DesiredChanges::is_due).now_or_never().is_some());
             let desired = sent(updates.next(&mut c.conn, *session, queue.take()).await.unwrap());
-            assert_eq!(device(&desired), if *is_new { expected } else { ["", ""] });
+            assert_eq!(device(&desired), expected);
             // A higher revision would make the next whole state look stale.
             assert_eq!(desired.revision, c.desired(session.0).await);
         }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use stor_catalogue::engine_rollout::{self, Rollout, RolloutPhase};
 use stor_decisions::observed::{NodeReport, Observations, SatelliteSoftware};
 use stor_decisions::status;
-use stor_proto::Features;
 use stor_proto::satellite::{
     EngineChangeOutcome as Reported, EngineChangeStatus, EngineState, EngineStatus, ReplicaState,
     ReplicaStatus, Status,
@@ -87,7 +86,6 @@ impl World {
         let now = Instant::now();
         let reports = [("s1", storage(0)), ("s2", storage(1)), ("k1", client)].map(|(node, status)| {
             let report = NodeReport {
-                features: Features::SUPPORTED,
                 software: Arc::new(SatelliteSoftware {
                     build: "new".into(),
                     ..SatelliteSoftware::default()

@@ -194,6 +194,20 @@ pub(super) const ACTIONS: &[Action] = &[
         ..REMOTE_CHANGE
     },
     Action {
+        id: "remote-hand-over",
+        label: "Hand over",
+        title: "Hand backups in {remote} to a tenant",
+        description: "The tenant gets the backups that a lost or deleted tenant of its name has made, or one of another cluster.",
+        operation: "remotes_hand_over",
+        request: "POST /remotes/{remote}/hand-over",
+        command: "remote hand-over {remote} {tenant}",
+        fields: &[
+            TENANT,
+            optional("like", "One of the backups", Text, "--like", "VOLUME@BACKUP"),
+        ],
+        ..ON_REMOTE
+    },
+    Action {
         id: "remote-revoke",
         label: "Revoke",
         title: "Revoke {remote} from a tenant",
@@ -292,10 +306,32 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "backup-delete",
         label: "Delete",
         title: "Delete the backup {volume}@{backup}",
-        description: "The backup is lost. Other backups are not affected.",
+        description: "The backup leaves the list. Other backups are not affected.",
         operation: "backups_delete",
         request: "DELETE /remotes/{remote}/backups/{volume}/{backup}",
         command: "backup delete {volume}@{backup} --remote {remote}",
+        confirm: Some("{backup}"),
+        ..BACKUP_JOB
+    },
+    Action {
+        id: "backup-undelete",
+        label: "Undelete",
+        title: "Undelete the backup {volume}@{backup}",
+        description: "The backup comes back from the trash.",
+        operation: "backups_undelete",
+        request: "POST /remotes/{remote}/trash/{volume}/{backup}/undelete",
+        command: "backup undelete {volume}@{backup} --remote {remote}",
+        fields: &[OWNER],
+        ..ON_REMOTE
+    },
+    Action {
+        id: "backup-purge",
+        label: "Purge",
+        title: "Purge the backup {volume}@{backup}",
+        description: "The backup is lost. This cannot be undone.",
+        operation: "backups_purge",
+        request: "DELETE /remotes/{remote}/trash/{volume}/{backup}",
+        command: "backup purge {volume}@{backup} --remote {remote}",
         confirm: Some("{backup}"),
         ..BACKUP_JOB
     },

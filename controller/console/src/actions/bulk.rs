@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use stor_api::calls::Call;
-use stor_api::objects::PlanDetails;
+use stor_api::objects::Plan;
 
 use super::definition::Action;
 use super::{confirmation, edit, field};
@@ -59,7 +59,7 @@ pub(super) fn summarized(action: &Action, params: &Params) -> Params {
 }
 
 /// The call for each selected volume with its plan, or the reason why it has none.
-type Planned<'a> = Vec<(&'a str, api::Result<(Call<()>, PlanDetails)>)>;
+type Planned<'a> = Vec<(&'a str, api::Result<(Call<()>, Plan)>)>;
 
 /// Remembers that the cluster is unavailable. Without a leader, each further request would wait for its own timeout.
 #[derive(Default)]
@@ -107,7 +107,7 @@ async fn plan<'a>(
         let attempt = async {
             let call = edit::call(session, action, &for_volume(params, volume)).await?;
             let plan = if is_preview {
-                session.api.send(call.clone().plan()).await?
+                session.api.send(call.clone().dry_run()).await?
             } else {
                 confirmation::plan(session, &call).await?
             };
@@ -119,8 +119,8 @@ async fn plan<'a>(
 }
 
 /// The plans of all volumes as one.
-fn combined(planned: &Planned<'_>) -> PlanDetails {
-    let mut all = PlanDetails::default();
+fn combined(planned: &Planned<'_>) -> Plan {
+    let mut all = Plan::default();
     for (_, plan) in planned.iter().filter_map(|(_, result)| result.as_ref().ok()) {
         all.append(plan.clone());
     }
@@ -142,10 +142,10 @@ pub(super) async fn preview(
     session: &Session,
     action: &Action,
     params: &Params,
-) -> api::Result<(Markup, PlanDetails)> {
+) -> api::Result<(Markup, Plan)> {
     let planned = plan(session, action, params, true).await?;
     let all = combined(&planned);
-    let cell = |(_, plan): (Call<()>, PlanDetails)| {
+    let cell = |(_, plan): (Call<()>, Plan)| {
         html! {
             (confirmation::consequences(&plan))
             @for step in &plan.steps { p { (widgets::sentence(step)) } }

@@ -307,7 +307,7 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "token-create",
         label: "Create token",
         title: "Create an API token",
-        description: "A viewer reads, an operator also manages volumes, and an admin may do everything.",
+        description: "A viewer reads, an operator also manages volumes, and an admin may do everything. The role join only adds machines.",
         operation: "tokens_create",
         request: "POST /tokens",
         command: "token create {name}",
@@ -316,7 +316,7 @@ pub(super) const ACTIONS: &[Action] = &[
             required(
                 "role",
                 "Role",
-                OneOf(&["viewer", "operator", "admin"]),
+                OneOf(&["viewer", "operator", "admin", "join"]),
                 "--role",
                 "choose a role",
             ),

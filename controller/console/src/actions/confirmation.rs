@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use stor_api::calls::Call;
-use stor_api::objects::{ConsequenceKind, PlanDetails};
+use stor_api::objects::{ConsequenceKind, Plan};
 
 use super::definition::{Action, fill_text};
 use crate::params::Params;
@@ -12,10 +12,15 @@ use crate::{api, widgets};
 /// The hidden field that binds a form to the preview that it shows.
 pub(super) const CONFIRMED: &str = "confirmed";
 
-/// Has the controller refuse the call if it has a consequence that the form's preview did not show.
+/// Has the controller refuse the call if it has a consequence that the form's preview did not show. A form that
+/// had no preview has shown none.
 pub(super) fn bind(call: Call<()>, params: &Params) -> Call<()> {
     let shown = params.get(CONFIRMED);
-    call.confirmed((!shown.is_empty()).then(|| shown.to_owned()))
+    call.confirmed(Some(if shown.is_empty() {
+        Plan::default().confirmation()
+    } else {
+        shown.to_owned()
+    }))
 }
 
 /// The text that confirms the action: the name of its object. `params` stand for the whole selection.
@@ -39,15 +44,15 @@ pub(super) fn require(action: &Action, params: &Params) -> api::Result<()> {
 
 /// The plan of a call. If it is refused, the plan is empty: the call itself is refused in the same way, and only that
 /// reaches the audit log.
-pub(super) async fn plan(session: &Session, call: &Call<()>) -> api::Result<PlanDetails> {
-    match session.api.send(call.clone().plan()).await {
-        Err(refusal) if refusal.status < 500 && refusal.status != 429 => Ok(PlanDetails::default()),
+pub(super) async fn plan(session: &Session, call: &Call<()>) -> api::Result<Plan> {
+    match session.api.send(call.clone().dry_run()).await {
+        Err(refusal) if refusal.status < 500 && refusal.status != 429 => Ok(Plan::default()),
         result => result,
     }
 }
 
 /// Refuses to create what exists, because that would look like a success.
-pub(super) fn reject_existing(plan: &PlanDetails) -> api::Result<()> {
+pub(super) fn reject_existing(plan: &Plan) -> api::Result<()> {
     let mut all = plan.consequences.iter();
     match all.find(|one| one.kind == ConsequenceKind::AlreadyExists) {
         Some(existing) => Err(api::problem(409, &existing.message)),
@@ -56,7 +61,7 @@ pub(super) fn reject_existing(plan: &PlanDetails) -> api::Result<()> {
 }
 
 /// The consequences and the notes of a plan.
-pub(super) fn consequences(plan: &PlanDetails) -> Markup {
+pub(super) fn consequences(plan: &Plan) -> Markup {
     html! {
         @for one in &plan.consequences {
             p.notice.bad data-consequence=(one.kind.word()) { (widgets::sentence(&one.message)) }

@@ -149,13 +149,9 @@ pub(super) const fn fixed(name: &'static str, kind: Kind) -> Field {
 
 /// Quotes a word for a POSIX shell.
 pub(super) fn quote(word: &str) -> String {
-    if word
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "-_.,:/=@+".contains(c))
-    {
-        return word.to_owned();
-    }
-    format!("'{}'", stor_input::text::printable(word).replace('\'', r"'\''"))
+    // Only a NUL fails, and that is escaped like every control character.
+    let word = stor_input::text::printable(word);
+    shlex::try_quote(&word).unwrap_or_default().into_owned()
 }
 
 /// A value in a command. A missing one is shown as its name in capitals.

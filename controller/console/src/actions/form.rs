@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
-use stor_api::objects::{PLAN_CHANGED, Page, PlanDetails};
+use stor_api::objects::{PLAN_CHANGED, Page, Plan};
 use stor_api::problem::Problem;
 
 use super::confirmation::CONFIRMED;
@@ -48,7 +48,7 @@ pub(super) async fn page(
         inputs.push(input(session, &Field { hint, ..*field }, params.get(field.name)).await);
     }
     let muted = |text: &str| (html! { p.muted { (text) } }, None);
-    let has_risks = |plan: &PlanDetails| plan.risks().next().is_some();
+    let has_risks = |plan: &Plan| plan.risks().next().is_some();
     let (preview, shown) = match failure {
         Some(problem) => {
             // If the confirmation is missing or out of date, the user must see what it is for.
@@ -90,7 +90,7 @@ pub(super) async fn page(
                 }
                 @for input in inputs { (input) }
                 div #confirmation {
-                    input type="hidden" name=(CONFIRMED) value=[shown.as_ref().map(PlanDetails::confirmation)];
+                    input type="hidden" name=(CONFIRMED) value=[shown.as_ref().map(Plan::confirmation)];
                     @if shown.as_ref().is_some_and(has_risks) || action.confirm.is_some() {
                         label for="confirm" { "To confirm, type " code { (widgets::text(confirmation::word(action, params))) } }
                         input #confirm name="confirm" required autocomplete="off" spellcheck="false";
@@ -143,16 +143,16 @@ fn hidden_names(action: &Action) -> BTreeSet<&'static str> {
 }
 
 /// Returns the preview, and the plan that it shows.
-async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<(Markup, PlanDetails)> {
+async fn plan(session: &Session, action: &Action, params: &Params) -> api::Result<(Markup, Plan)> {
     if !bulk::selection(action, params).is_empty() {
         return bulk::preview(session, action, params).await;
     }
     let call = edit::call(session, action, params).await?;
-    let plan = session.api.send(call.plan()).await?;
+    let plan = session.api.send(call.dry_run()).await?;
     Ok((steps(&plan), plan))
 }
 
-fn steps(plan: &PlanDetails) -> Markup {
+fn steps(plan: &Plan) -> Markup {
     html! {
         (confirmation::consequences(plan))
         @if plan.steps.is_empty() { p { "Nothing would change." } }

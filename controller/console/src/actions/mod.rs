@@ -23,7 +23,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
-use stor_api::objects::{NewToken, Node, TargetSecrets, VolumeDetails, WebhookDelivery};
+use stor_api::objects::{NewToken, Node, TargetSecrets, Volume, WebhookDelivery};
 
 use crate::params::{Form, Params};
 use crate::session::{self, Session};
@@ -189,7 +189,7 @@ async fn run(session: &Session, action: &Action, params: &Params) -> api::Result
             (fill_text(action.title, params), secrets)
         }
         Then::ShowClaim => {
-            let volume: VolumeDetails = session.api.send(call.returning()).await?;
+            let volume: Volume = session.api.send(call.returning()).await?;
             let Some(manifests) = volume.manifests() else {
                 return Ok(
                     Redirect::to(&format!("/ui/volumes/{}?done=1", api::encode(&volume.name)))
@@ -376,13 +376,13 @@ mod tests {
                 "node-set",
                 r"node=n&was.properties=&properties=opts=ro\,uid=0",
                 json!({"properties": {"opts": r"ro\,uid=0"}}),
-                r"storctl node set n --property 'opts=ro\,uid=0'",
+                r#"storctl node set n --property "opts=ro\\,uid=0""#,
             ),
             (
                 "volume-properties",
                 "volume=v&was.properties=a=x=y%0Ab=2%0Ac=3&properties=a=x=y%0D%0Ac=4,d=5",
                 json!({"properties": {"b": "", "c": "4", "d": "5"}}),
-                "storctl volume set v --property b= --property c=4 --property d=5",
+                "storctl volume set v --property 'b=' --property 'c=4' --property 'd=5'",
             ),
             (
                 "volume-resize",
@@ -429,7 +429,7 @@ mod tests {
         );
         assert_eq!(
             delete.command(&params),
-            r"storctl volume delete '../tokens/a?force=1'\'';reboot'"
+            r#"storctl volume delete "../tokens/a?force=1';reboot""#
         );
     }
 }

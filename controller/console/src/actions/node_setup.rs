@@ -4,13 +4,20 @@ use std::net::IpAddr;
 
 use maud::{Markup, html};
 use stor_api::calls;
-use stor_api::objects::{Controller, JoinTokenSpec, MemberRole, Node, NodeKind};
+use stor_api::objects::{Controller, JoinTokenSpec, MemberRole, Node, NodeKind, NodeState};
 
 use super::field::quote;
 use crate::session::Session;
 use crate::{api, widgets};
 
 pub(super) async fn commands(session: &Session, node: &Node, address: &str) -> api::Result<Markup> {
+    if node.state != NodeState::New {
+        let title = format!(
+            "Node {0} exists, and has joined. To replace its machine, run `storctl node token {0}`.",
+            node.name
+        );
+        return Err(api::problem(409, title));
+    }
     let controllers: Vec<Controller> = session.api.list("/controllers").await?;
     let spec = JoinTokenSpec {
         role: MemberRole::Node,
@@ -33,10 +40,10 @@ pub(super) async fn commands(session: &Session, node: &Node, address: &str) -> a
     Ok(html! {
         @if let Some(ip) = ip.filter(|_| port == stor_input::address::DATA_PORT) {
             p {
-                "Run this on the node as root. It installs and starts the service. FILE holds an administrator's token; "
-                a href={ "/ui/actions/token-create?role=admin&days=1&name=join-" (node.name) } target="_blank" { "create one for a day" } "."
+                "Run this on the node as root. It installs and starts the service. It asks for a token with the role join; "
+                a href={ "/ui/actions/token-create?role=join&days=1&name=join-" (node.name) } target="_blank" { "create one for a day" } "."
             }
-            (widgets::command(&format!("storctl join {urls} --token-file FILE --role {role} --name {} --address {ip}", node.name)))
+            (widgets::command(&format!("storctl join {urls} --role {role} --name {} --address {ip}", node.name)))
         }
         p { "To start the satellite without systemd, run this on the node as root. The join token works once." }
         (widgets::command(&stor_api::satellite_command::start(node, port, &controllers, &token)))

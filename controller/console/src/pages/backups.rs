@@ -128,7 +128,7 @@ pub(crate) async fn remote(session: Session, Path(name): Path<String>) -> Respon
     let buttons = html! {
         @if is_s3 { (button(&session, "remote-connection", &params)) }
         @if is_s3 && !remote.instance_credentials { (button(&session, "remote-credentials", &params)) }
-        @for id in ["remote-limit", "remote-grant"] { (button(&session, id, &params)) }
+        @for id in ["remote-limit", "remote-grant", "remote-hand-over"] { (button(&session, id, &params)) }
         @if !remote.tenants.is_empty() { (button(&session, "remote-revoke", &params)) }
     };
     // The buttons that repair an unreachable remote stay available.
@@ -169,8 +169,14 @@ fn details(remote: &Remote) -> Markup {
 
 async fn backup_page(session: &Session, remote: &str) -> api::Result<Markup> {
     let query = &session.query;
+    let is_trash = !query.get("deleted").is_empty();
+    let (shelf, other, other_label) = if is_trash {
+        ("trash", "", "Kept backups")
+    } else {
+        ("backups", "1", "Deleted backups")
+    };
     let mut path = format!(
-        "/remotes/{}/backups?limit={PAGE_SIZE}&after={}",
+        "/remotes/{}/{shelf}?limit={PAGE_SIZE}&after={}",
         encode(remote),
         encode(query.get("after"))
     );
@@ -192,6 +198,7 @@ async fn backup_page(session: &Session, remote: &str) -> api::Result<Markup> {
         nav.pager aria-label="Pages" {
             @if !query.get("after").is_empty() { a.button href=(query.query_with(&[("after", "")])) { "First" } }
             @if let Some(next) = &page.next { a.button href=(query.query_with(&[("after", next)])) { "Next" } }
+            a.button href={ "?deleted=" (other) "&volume=" (encode(query.get("volume"))) } { (other_label) }
         }
     })
 }
@@ -219,12 +226,15 @@ fn backup_row(session: &Session, backup: &Backup, own_cluster: &str) -> [Markup;
         amount(backup.data_bytes),
         amount(backup.uploaded_bytes),
         widgets::time(&backup.created),
-        html! {
+        html! { @if let Some(time) = &backup.expires {
+            div.muted { "purged after " (widgets::time(time)) }
+            @for id in ["backup-undelete", "backup-purge"] { (button(session, id, &params)) }
+        } @else {
             @if is_readable && backup.volume != CATALOGUE_VOLUME {
                 (button(session, "backup-restore", &params))
                 (button(session, "backup-restore-into", &[&params[..], &[("into", backup.volume.as_str())]].concat()))
             }
             div { @for id in ["backup-verify", "backup-delete"] { (button(session, id, &params)) } }
-        },
+        } },
     ]
 }

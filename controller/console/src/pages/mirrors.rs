@@ -194,19 +194,23 @@ mod tests {
     /// Just after a demotion, a mirror does not name its schedule yet.
     #[test]
     fn a_group_offers_the_actions_of_its_members() {
-        let mirror = |id: &str, state| {
-            let mut mirror = Mirror::default();
-            (mirror.volume_id, mirror.state) = (id.to_owned(), state);
-            mirror
+        let mirror = |id: &str, state| Mirror {
+            volume_id: id.to_owned(),
+            state,
+            ..Mirror::default()
         };
         let mirrors = [
             mirror("1", MirrorState::Standby),
             mirror("2", MirrorState::Primary),
         ];
-        let mut member = MirrorGroupMember::default();
-        member.volume_id = "1".to_owned();
-        let mut group = MirrorGroup::default();
-        group.members = vec![member];
+        let member = MirrorGroupMember {
+            volume_id: "1".to_owned(),
+            ..MirrorGroupMember::default()
+        };
+        let group = MirrorGroup {
+            members: vec![member],
+            ..MirrorGroup::default()
+        };
         assert_eq!(
             group_actions(&group, &mirrors),
             [

@@ -3,7 +3,7 @@
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{Disk, NodeDetails, NodeKind, NodeLeaving, NodeState, PoolDetails, PoolState};
+use stor_api::objects::{Disk, Node, NodeKind, NodeLeaving, NodeState, Pool, PoolState};
 
 use super::{logs, pools};
 use crate::actions::button;
@@ -11,7 +11,7 @@ use crate::api::{self, encode};
 use crate::session::Session;
 use crate::widgets::{self, badge, bytes, card, chips, optional, table, text};
 
-fn state(node: &NodeDetails) -> Markup {
+fn state(node: &Node) -> Markup {
     html! {
         (badge(&node.state))
         @match node.leaving {
@@ -28,8 +28,8 @@ pub(crate) async fn list(session: Session) -> Response {
 }
 
 async fn list_content(session: &Session) -> api::Result<Markup> {
-    let nodes: Vec<NodeDetails> = session.api.list("/nodes").await?;
-    let pools: Vec<PoolDetails> = session.api.list("/pools").await?;
+    let nodes: Vec<Node> = session.api.list("/nodes").await?;
+    let pools: Vec<Pool> = session.api.list("/pools").await?;
     let rows = nodes.iter().map(|node| {
         let pools = pools.iter().filter(|pool| pool.node == node.name);
         let transports = node.transports.iter().filter(|one| one.available);
@@ -72,9 +72,9 @@ pub(crate) async fn detail(session: Session, Path(name): Path<String>) -> Respon
 
 async fn detail_content(session: &Session, name: &str) -> api::Result<Markup> {
     let encoded = encode(name);
-    let node: NodeDetails = session.api.get(&format!("/nodes/{encoded}")).await?;
+    let node: Node = session.api.get(&format!("/nodes/{encoded}")).await?;
     let is_storage = node.kind == NodeKind::Storage;
-    let mut pools: Vec<PoolDetails> = session.api.list("/pools").await?;
+    let mut pools: Vec<Pool> = session.api.list("/pools").await?;
     pools.retain(|pool| pool.node == name);
     let disks = if is_storage && session.may("nodes_disks") {
         Some(
@@ -123,7 +123,7 @@ async fn detail_content(session: &Session, name: &str) -> api::Result<Markup> {
     })
 }
 
-fn prerequisites(node: &NodeDetails, pools: &[PoolDetails]) -> Markup {
+fn prerequisites(node: &Node, pools: &[Pool]) -> Markup {
     let mut checks = vec![(
         "Satellite connected".to_owned(),
         node.state == NodeState::Online,

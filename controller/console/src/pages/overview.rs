@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{
-    Check, ClusterHistory, Health, IoReport, PoolDetails, Status, TenantDetails, VolumeDetails,
-};
+use stor_api::objects::{Check, ClusterHistory, Health, IoReport, Pool, Status, Tenant, Volume};
 
 use super::{logs, settings};
 use crate::actions::button;
@@ -44,7 +42,7 @@ async fn cluster(session: &Session) -> api::Result<Markup> {
         within_limit(session.api.get::<IoReport>(&io_path)),
         within_limit(logs::recent_events(session, "", ROWS)),
         running_work(session, &status),
-        within_limit(session.api.list::<PoolDetails>("/pools")),
+        within_limit(session.api.list::<Pool>("/pools")),
         history,
     );
     let node_pools = node_pools.unwrap_or_default();
@@ -120,14 +118,7 @@ async fn volumes_in_progress(session: &Session, work: &[String]) -> Vec<Summary>
     let mut volumes = Vec::new();
     for name in names.into_iter().take(ROWS) {
         let path = format!("/volumes/{}", api::encode(name));
-        volumes.extend(
-            session
-                .api
-                .get::<VolumeDetails>(&path)
-                .await
-                .ok()
-                .map(Summary::from),
-        );
+        volumes.extend(session.api.get::<Volume>(&path).await.ok().map(Summary::from));
     }
     volumes
 }
@@ -143,27 +134,19 @@ fn or_problem<T>(part: &api::Result<T>, render: impl FnOnce(&T) -> Markup) -> Ma
 }
 
 async fn of_tenant(session: &Session, name: &str) -> api::Result<Markup> {
-    let tenant: TenantDetails = session
+    let tenant: Tenant = session
         .api
         .get(&format!("/tenants/{}", api::encode(name)))
         .await?;
     let io: IoReport = session.api.get(&format!("/io?limit={ROWS}")).await?;
-    let pools: Vec<PoolDetails> = session.api.list("/pools").await?;
-    // A leader of an older release has no status for tenants.
-    let (summary, running) = if session.may("controllers_status") {
-        let status: Status = session.api.get("/status").await?;
-        (
-            health(&status, "Your storage"),
-            running_work(session, &status).await,
-        )
-    } else {
-        (html! {}, html! {})
-    };
+    let pools: Vec<Pool> = session.api.list("/pools").await?;
+    let status: Status = session.api.get("/status").await?;
+    let running = running_work(session, &status).await;
     let [size, count, snapshots] = settings::quotas(&tenant);
     let pools: std::collections::BTreeSet<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
     Ok(html! {
         (widgets::heading("Overview", button(session, "volume-create", &[])))
-        (summary)
+        (health(&status, "Your storage"))
         (chart::all(&io))
         div.columns {
             (card("Quotas", "", widgets::facts(&[("Size", size), ("Volumes", count), ("Snapshots", snapshots), ("Pools", widgets::chips(pools)), ("I/O ceiling", widgets::limits(&tenant.ceiling))])))

@@ -2,14 +2,14 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{PoolDetails, PoolState};
+use stor_api::objects::{Pool, PoolState};
 
 use crate::actions::button;
 use crate::session::Session;
 use crate::widgets::{self, badge, bytes, chips, number, sentence, text};
 
 pub(crate) async fn page(session: Session) -> Response {
-    let pools = session.api.list::<PoolDetails>("/pools").await;
+    let pools = session.api.list::<Pool>("/pools").await;
     let empty = "No pools yet. Create one on the page of a storage node.";
     let content = pools.map(|pools| {
         html! {
@@ -22,7 +22,7 @@ pub(crate) async fn page(session: Session) -> Response {
 }
 
 /// The errors of pools, and their extensions that run or have failed.
-pub(super) fn notices(pools: &[PoolDetails]) -> Markup {
+pub(super) fn notices(pools: &[Pool]) -> Markup {
     html! { @for pool in pools {
         @let name = text(format!("{} on {}", pool.name, pool.node));
         @if !pool.error.is_empty() { p.notice.bad { "Pool " (name) ": " (sentence(&pool.error)) } }
@@ -35,7 +35,7 @@ pub(super) fn notices(pools: &[PoolDetails]) -> Markup {
     } }
 }
 
-pub(super) fn table(session: &Session, pools: &[PoolDetails], empty: &str) -> Markup {
+pub(super) fn table(session: &Session, pools: &[Pool], empty: &str) -> Markup {
     let rows = pools.iter().map(|pool| {
         let params = [("node", pool.node.as_str()), ("pool", &pool.name)];
         [

@@ -41,7 +41,7 @@ pub(super) fn table(session: &Session, schedules: &[Schedule], empty: &str) -> M
             target(schedule),
             optional(schedule.remote.as_ref()),
             text(schedule.describe_retention()),
-            html! { (badge(&schedule.effective_state())) " " span.muted { (reason) } },
+            html! { (badge(&schedule.state)) " " span.muted { (reason) } },
             number(schedule.volumes),
             number(schedule.snapshots),
             next_run(schedule),
@@ -122,7 +122,7 @@ fn details(session: &Session, schedule: &Schedule) -> Markup {
         (button(session, id, &[("schedule", &schedule.name)]))
     } };
     html! {
-        (widgets::heading(html! { (text(&schedule.name)) " " (badge(&schedule.effective_state())) }, buttons))
+        (widgets::heading(html! { (text(&schedule.name)) " " (badge(&schedule.state)) }, buttons))
         (card("Details", "", widgets::facts(&facts)))
         (card("Failures", "", widgets::table(["Run", "Volume", "Reason"], failures, "No failures.")))
     }

@@ -3,9 +3,7 @@
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
-use stor_api::objects::{
-    ClassDetails, Controller, ControllerRole, Tenant, TenantDetails, TokenDetails, Webhook,
-};
+use stor_api::objects::{Class, Controller, ControllerRole, Tenant, Token, Webhook};
 use stor_api::size;
 
 use crate::actions::button;
@@ -54,12 +52,12 @@ pub(crate) async fn classes(session: Session) -> Response {
         ],
         empty: "No classes yet. A class saves the replica count and placement rules for new volumes.",
     };
-    let row = |ClassDetails {
+    let row = |Class {
                    spec,
                    volumes,
                    ceiling,
                    ..
-               }: &ClassDetails| {
+               }: &Class| {
         [
             text(&spec.name),
             number(spec.replicas),
@@ -113,7 +111,7 @@ pub(crate) async fn tenants(session: Session) -> Response {
         ],
         empty: "No tenants yet. Give each Kubernetes cluster or team its own tenant, with quotas.",
     };
-    let row = |tenant: &TenantDetails| {
+    let row = |tenant: &Tenant| {
         let [size, volumes, snapshots] = quotas(tenant);
         let params = [("tenant", tenant.name.as_str()), ("role", "tenant")];
         let buttons = html! { @for id in ["tenant-set", "tenant-ceiling", "tenant-token", "tenant-delete"] { (button(&session, id, &params)) } };
@@ -138,12 +136,12 @@ pub(crate) async fn tokens(session: Session) -> Response {
         columns: ["Name", "Role", "Tenant", "Creator", "Created", "Expires", ">"],
         empty: "No tokens.",
     };
-    let row = |TokenDetails { token, creator, .. }: &TokenDetails| {
+    let row = |token: &Token| {
         [
             text(&token.name),
             text(token.role.word()),
             optional(token.tenant.as_ref()),
-            optional(creator.as_ref()),
+            optional(token.creator.as_ref()),
             widgets::time(&token.created),
             token
                 .expires_at

@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{Page, SnapshotCopyState, SnapshotDetails};
+use stor_api::objects::{Page, Snapshot, SnapshotCopyState};
 
 use crate::actions::button;
 use crate::api::encode;
@@ -16,7 +16,7 @@ pub(crate) async fn page(session: Session) -> Response {
         "/snapshots?limit={PAGE_SIZE}&after={}",
         encode(session.query.get("after"))
     );
-    let content = session.api.get(&path).await.map(|page: Page<SnapshotDetails>| {
+    let content = session.api.get(&path).await.map(|page: Page<Snapshot>| {
         html! {
             h1 { "Snapshots" }
             section.card {
@@ -28,7 +28,7 @@ pub(crate) async fn page(session: Session) -> Response {
     session.page("Snapshots", content)
 }
 
-pub(super) fn table(session: &Session, snapshots: &[SnapshotDetails], names_volume: bool) -> Markup {
+pub(super) fn table(session: &Session, snapshots: &[Snapshot], names_volume: bool) -> Markup {
     let rows = snapshots.iter().map(|snapshot| {
         let params = [("volume", snapshot.volume.as_str()), ("snapshot", &snapshot.name)];
         let present = snapshot.copies.iter().filter(|one| one.state == SnapshotCopyState::Present).count();

@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::VolumeDetails;
+use stor_api::objects::Volume;
 
 use crate::actions::button;
 use crate::session::Session;
@@ -10,7 +10,7 @@ use crate::volume_index::claim;
 use crate::widgets::{self, optional, text};
 
 pub(crate) async fn page(session: Session) -> Response {
-    let row = |volume: &VolumeDetails| {
+    let row = |volume: &Volume| {
         let deleted = volume.deleted.clone().unwrap_or_default();
         [
             html! { a href={ "/ui/volumes/" (volume.name) } { (text(&deleted.name)) } },
@@ -36,22 +36,18 @@ pub(crate) async fn page(session: Session) -> Response {
         "Purged after",
         ">",
     ];
-    let empty = "The trash is empty. A class can keep its deleted volumes here for a time.";
-    let content = session
-        .api
-        .list("/trash")
-        .await
-        .map(|volumes: Vec<VolumeDetails>| {
-            html! {
-                (widgets::heading("Trash", ""))
-                section.card { (widgets::table(columns, volumes.iter().map(row), empty)) }
-            }
-        });
+    let empty = "The trash is empty.";
+    let content = session.api.list("/trash").await.map(|volumes: Vec<Volume>| {
+        html! {
+            (widgets::heading("Trash", ""))
+            section.card { (widgets::table(columns, volumes.iter().map(row), empty)) }
+        }
+    });
     session.page("Trash", content)
 }
 
 /// The buttons of a volume in the trash.
-pub(super) fn buttons(session: &Session, volume: &VolumeDetails) -> Markup {
+pub(super) fn buttons(session: &Session, volume: &Volume) -> Markup {
     let name = volume
         .deleted
         .as_ref()

@@ -4,8 +4,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::{
-    Attachment, AttachmentRole, IoReport, Replica, ScrubState, SnapshotDetails, Volume, VolumeDetails,
-    VolumeState,
+    Attachment, AttachmentRole, IoReport, Replica, ScrubState, Snapshot, Volume, VolumeState,
 };
 
 use super::{backups, logs, snapshots, trash};
@@ -21,8 +20,8 @@ pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response
 
 async fn content(session: &Session, name: &str) -> api::Result<Markup> {
     let encoded = encode(name);
-    let volume: VolumeDetails = session.api.get(&format!("/volumes/{encoded}")).await?;
-    let snapshots: Vec<SnapshotDetails> = session.api.list(&format!("/snapshots?volume={encoded}")).await?;
+    let volume: Volume = session.api.get(&format!("/volumes/{encoded}")).await?;
+    let snapshots: Vec<Snapshot> = session.api.list(&format!("/snapshots?volume={encoded}")).await?;
     let io: IoReport = session.api.get(&format!("/io?volume={encoded}")).await?;
     let events = logs::events_card(session, &format!("volume/{name}")).await?;
     let params = [("volume", name)];
@@ -92,7 +91,7 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
     })
 }
 
-fn backup_facts(session: &Session, volume: &VolumeDetails) -> Markup {
+fn backup_facts(session: &Session, volume: &Volume) -> Markup {
     // After a rename, the name may also stand for the backup of another volume.
     let key = if volume.former_names.is_empty() {
         &volume.name
@@ -140,7 +139,7 @@ fn scrub(session: &Session, volume: &Volume) -> Markup {
     )
 }
 
-fn damage(session: &Session, volume: &VolumeDetails) -> Markup {
+fn damage(session: &Session, volume: &Volume) -> Markup {
     let (lost, snapshots) = (
         &volume.checksums.lost_offsets,
         &volume.checksums.damaged_snapshots,
@@ -158,7 +157,7 @@ fn damage(session: &Session, volume: &VolumeDetails) -> Markup {
     }
 }
 
-fn diagram(session: &Session, volume: &VolumeDetails) -> Markup {
+fn diagram(session: &Session, volume: &Volume) -> Markup {
     html! {
         div.diagram {
             ul.above aria-label="Attachments" {
@@ -210,7 +209,7 @@ fn replica(session: &Session, replica: &Replica) -> Markup {
     }
 }
 
-fn details(volume: &VolumeDetails) -> Markup {
+fn details(volume: &Volume) -> Markup {
     widgets::facts(&[
         (
             "Size",

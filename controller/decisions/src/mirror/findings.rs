@@ -145,7 +145,7 @@ fn configuration(branch: &[&Description]) -> Option<Configuration> {
         published.omitted_schedules = published.omitted_schedules.saturating_add(invalid);
         return Some(published);
     }
-    // Release 0.3.0 describes only the schedule of each backup. One without a recent backup may have been deleted, and
+    // A backup of release 0.3.0 describes only its schedule. One without a recent backup may have been deleted, and
     // must not prune again.
     let (mut derived, mut seen) = (Configuration::default(), Vec::new());
     for (age, backup) in branch.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! The members of mirror groups, and how this cluster's volumes differ from them.
 //!
-//! A group has the members that its primary publishes. That is the cluster with the highest generation. A cluster of
-//! release 0.3.0 publishes nothing, so the backups that standbys have applied stand in for its site file.
+//! A group has the members that its primary publishes. That is the cluster with the highest generation. A remote that
+//! release 0.3.0 wrote has no site file, so the backups that standbys have applied stand in for it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

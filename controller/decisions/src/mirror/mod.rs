@@ -25,8 +25,6 @@ pub use findings::{can_rejoin, final_backup, findings, newer_data, newer_rival};
 pub struct Setting<'a> {
     /// Its ID, and the names of all clusters.
     pub clusters: &'a Clusters,
-    /// Whether the cluster has the feature version [`stor_catalogue::feature_version::SITES`].
-    pub has_sites: bool,
     /// Its mirror groups.
     pub groups: &'a [MirrorGroup],
 }
@@ -158,8 +156,7 @@ impl Facts<'_> {
 
     /// The findings to record, if they have changed.
     fn news(&self, setting: Setting<'_>) -> Option<RemoteFindings> {
-        let mut found = findings(self.mirror, self.history?, setting.clusters);
-        found.configuration.take_if(|_| !setting.has_sites);
+        let found = findings(self.mirror, self.history?, setting.clusters);
         (found != self.mirror.findings).then_some(found)
     }
 
@@ -218,8 +215,7 @@ impl Facts<'_> {
         let next = self.next_backup(all, setting);
         let Some(record) = next.filter(|next| !self.holds(&next.description)) else {
             let is_done = self.volume.restore.is_none() && mirror.staged.is_none() && !mirror.wants_promotion;
-            return (setting.has_sites && is_done && self.may_retry && mirror.error.is_some())
-                .then_some(MirrorStep::Recover);
+            return (is_done && self.may_retry && mirror.error.is_some()).then_some(MirrorStep::Recover);
         };
         // Members start in the same pass, or each would chase a newer instant than the others.
         let can_start = |one: &&Facts<'_>| one.may_retry && !one.is_busy() && one.news(setting).is_none();

@@ -11,7 +11,7 @@ pub(super) fn state_differs(earlier: Option<&NodeReport>, now: &NodeReport) -> b
     else {
         return true;
     };
-    let mut changed = earlier.node_state != now.node_state || earlier.features != now.features;
+    let mut changed = earlier.node_state != now.node_state;
     now.replicas.compare(&earlier.replicas, |_, replica, earlier| {
         changed |= differs(replica, earlier);
     });

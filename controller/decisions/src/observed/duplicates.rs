@@ -27,7 +27,7 @@ pub struct Machine {
     pub data_address: Option<String>,
     /// The kernel's boot id.
     pub boot_id: String,
-    /// The id of the satellite process; empty in release 0.1.0. For a machine that has not joined, that of its key.
+    /// The id of the satellite process. For a machine that has not joined, that of its key.
     pub process: String,
 }
 
@@ -109,14 +109,6 @@ impl Duplicates {
         });
     }
 
-    /// Whether the machine is a known duplicate that can be distinguished from the admitted machine.
-    pub fn is_known(&self, node: &str, machine: &Machine, now: Instant) -> bool {
-        lock(&self.0).get(node).is_some_and(|claims| {
-            claims.admitted.as_ref() != Some(machine)
-                && claims.recent(RETENTION, now).any(|one| one == machine)
-        })
-    }
-
     /// Whether the node has reported, most recently at `last_report`, while `machine` was already being rejected.
     /// Such a machine is no successor, and must not take over during a restart of the node.
     pub fn ran_beside(&self, node: &str, machine: &Machine, last_report: Instant, now: Instant) -> bool {
@@ -126,11 +118,6 @@ impl Duplicates {
             .find(|one| one.machine == *machine)
             .and_then(|one| one.rejected_since(now));
         since.is_some_and(|since| last_report > since + MIN_OVERLAP)
-    }
-
-    /// The source address of the machine that was admitted last.
-    pub fn admitted_source(&self, node: &str) -> Option<IpAddr> {
-        lock(&self.0).get(node)?.admitted.as_ref()?.source
     }
 
     /// Records that the node has joined with a new key. The machine that has this key is the operator's choice.
@@ -203,8 +190,6 @@ mod tests {
         duplicates.reject("s1", &machine(1), now);
         assert_eq!(duplicates.conflicts(now)[0].rejected, [machine(1)]);
         assert_eq!(duplicates.conflicts(now + REPORT_TIMEOUT), []);
-        assert!(duplicates.is_known("s1", &machine(1), now + REPORT_TIMEOUT));
-        assert!(!duplicates.is_known("s1", &machine(1), now + RETENTION));
     }
 
     #[test]
@@ -227,7 +212,7 @@ mod tests {
             duplicates.reject("s1", &machine(boot), now);
             duplicates.reject("s1", &machine(boot), now);
         }
-        assert!(!duplicates.is_known("s1", &machine(0), now));
+        assert_eq!(duplicates.conflicts(now)[0].admitted, Some(machine(0)));
         assert_eq!(duplicates.conflicts(now)[0].rejected.len(), MAX_PER_NODE);
     }
 }

@@ -8,7 +8,7 @@ use super::Observations;
 
 /// Whether a pool's data cannot be read or written. A full pool has not failed.
 pub fn has_failed(report: &PoolStatus) -> bool {
-    // Release 0.1.0 has no flag, and reports no capacity for a pool that it cannot open.
+    // A pool that waits for its predecessor to be released has no flag, and no capacity.
     !report.error.is_empty() && (report.storage_failed || report.capacity_bytes == 0)
 }
 

@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use stor_catalogue::pool::Pool;
 use stor_pki::RevokedKeys;
-use stor_proto::Features;
 use stor_proto::delta::Counters as _;
 use stor_proto::satellite::{
     BackupJobStatus, DeviceUse, Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus,
@@ -26,8 +25,6 @@ pub struct NodeReport {
     pub at: Instant,
     /// Arrival time, in human-readable form.
     pub time: String,
-    /// The session features that the node and this controller share.
-    pub features: Features,
     /// The software of the satellite.
     pub software: Arc<SatelliteSoftware>,
     /// Pools by name.
@@ -56,7 +53,7 @@ pub struct NodeReport {
     pub unrecoverable: Arc<BTreeSet<(VolumeId, ReplicaId)>>,
     /// Pools in which the node has made a repair.
     pub repaired_pools: Vec<String>,
-    /// Space in the node's state directory. `None` for a satellite of release 0.1.0.
+    /// Space in the node's state directory.
     pub state_directory: Option<StateDirectory>,
     /// Block devices.
     pub disks: Vec<Disk>,
@@ -105,7 +102,6 @@ impl NodeReport {
     pub fn after(&self, delta: StatusDelta, at: Instant, time: String) -> Self {
         let mut report = match delta.node {
             Some(node) => Self {
-                features: self.features,
                 software: Arc::clone(&self.software),
                 engine_builds: self.engine_builds.clone(),
                 open_secondaries: Arc::clone(&self.open_secondaries),
@@ -143,7 +139,6 @@ impl NodeReport {
         Self {
             at,
             time,
-            features: Features::default(),
             software: Arc::default(),
             engine_builds: EngineBuilds::default(),
             open_secondaries: Arc::default(),

@@ -27,7 +27,6 @@ pub fn place_additional(
 ) -> Result<Placement, Rejection> {
     let mut spec = super::inventory::placement_spec(&volume.spec, volume.class_rules(class));
     spec.replicas = 1;
-    spec.checksums = volume.has_checksums();
     spec.size = volume.row.size.max(volume.grow_to.unwrap_or(0));
     if constraints.pool.is_some() {
         spec.pool.clone_from(&constraints.pool);

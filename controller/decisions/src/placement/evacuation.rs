@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stor_catalogue::class::StoredClassSpec;
+use stor_catalogue::expendable::{GiveUp, Item};
 use stor_catalogue::node::{EvacuationMode, Node, NodeKind};
 use stor_catalogue::replica::{PlaceReplica, RemoveReplica, ReplicaPhase};
 use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_catalogue::{Action, Time};
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::{MAX_REPLICAS, ReplicaEntry, SyncState};
+use stor_replication::volume_row::{Change, MAX_REPLICAS, ReplicaEntry, SyncState, decide};
 
 use crate::observed::Observations;
 use crate::placement::failed_pools::Failures;
@@ -112,6 +113,8 @@ pub enum EvacuationAction {
     Abandon(Box<Action>),
     /// No node can take a replacement, so the new replica of a move becomes the replacement.
     Redirect(Box<Action>),
+    /// The replica cannot be moved, and its volume is in the default trash. Remove the replica, or else the volume.
+    GiveWay(Box<Action>),
     /// No action is possible. Holds the reason.
     Blocked(String),
 }
@@ -165,14 +168,23 @@ pub fn steps(
                 .get_or_insert_with(|| format!("the node is {state}"));
         }
     }
-    for volume in volumes {
+    let (expendable, in_use): (Vec<_>, Vec<_>) = volumes.iter().partition(|one| one.is_expendable());
+    for volume in in_use.into_iter().chain(expendable) {
         // Each placement takes the earlier ones of this volume into account.
         let mut planned = volume.clone();
         for (replica, member) in &volume.row.replicas {
             if !causes.evacuates(volume, *replica) {
                 continue;
             }
-            let next_action = choose_action(&planned, *replica, causes, classes, &mut nodes);
+            let mut next_action = choose_action(&planned, *replica, causes, classes, &mut nodes);
+            if let (Some(item), EvacuationAction::Blocked(_)) = (volume.expendable, &next_action) {
+                // Nobody waits for the rebuild of a deleted volume.
+                if causes.is_lost(volume, *replica) {
+                    continue;
+                }
+                next_action =
+                    EvacuationAction::GiveWay(Box::new(give_way(volume, item, *replica, &member.node)));
+            }
             if let EvacuationAction::Replace(action, ..) = &next_action
                 && let Action::PlaceReplica(PlaceReplica { placement, .. }) = &**action
             {
@@ -187,6 +199,20 @@ pub fn steps(
         }
     }
     steps
+}
+
+fn give_way(volume: &Volume, item: Item, replica: ReplicaId, node: &str) -> Action {
+    let may_shrink = volume.is_steady()
+        && volume.describe_mismatches().is_none()
+        && decide(&volume.row, &Change::RequestRemoval { replica }).is_ok();
+    if may_shrink {
+        let volume = item.volume;
+        return Action::RemoveReplica(RemoveReplica { volume, replica });
+    }
+    let reason = Some(format!(
+        "node {node} is being drained, and no other node can take it"
+    ));
+    Action::GiveUp(GiveUp { item, reason })
 }
 
 fn choose_action(

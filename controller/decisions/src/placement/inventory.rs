@@ -12,8 +12,21 @@ use super::shared_filesystem::with_shared_totals;
 use super::{Node, PlacementSpec, Pool, Report};
 use crate::observed::Observations;
 
-/// Default number of replicas of a volume.
-pub const DEFAULT_REPLICAS: u8 = 2;
+/// The number of replicas of a new volume or class that asks for none: three if the rules of `spec` can place them,
+/// and otherwise two. With three, flushed data survives a dead disk during the reboot of another node.
+pub fn default_replicas(spec: &PlacementSpec, nodes: &[Node]) -> u8 {
+    let three = PlacementSpec {
+        replicas: 3,
+        ..spec.clone()
+    };
+    if super::place(&three, nodes).is_ok() {
+        3
+    } else {
+        FEWEST_BY_DEFAULT
+    }
+}
+
+const FEWEST_BY_DEFAULT: u8 = 2;
 
 /// The nodes that are available for placement. Tenant nodes are left out, because they never hold replicas.
 pub fn nodes(
@@ -34,7 +47,6 @@ pub fn nodes(
         name: node.name.clone(),
         diskless: node.kind == NodeKind::Diskless,
         online: observed.online(&node.name),
-        lacks_checksums: observed.lacks_checksums(&node.name),
         unreachable: observed.overdue.unreachable.contains(&node.name),
         excluded: match node.evacuation {
             Some(EvacuationMode::Drain) => Some("the node is being drained"),
@@ -91,7 +103,7 @@ pub fn placement_spec(spec: &StoredVolumeSpec, class: Option<&StoredClassSpec>) 
     let replicas = spec
         .replicas
         .or(class.map(|class| class.replicas))
-        .unwrap_or(DEFAULT_REPLICAS);
+        .unwrap_or(FEWEST_BY_DEFAULT);
     let from_class = |own: &Option<String>, of: fn(&StoredClassSpec) -> &Option<String>| {
         own.clone().or_else(|| class.and_then(|class| of(class).clone()))
     };
@@ -112,7 +124,6 @@ pub fn placement_spec(spec: &StoredVolumeSpec, class: Option<&StoredClassSpec>) 
         copies: BTreeSet::new(),
         clones: BTreeMap::new(),
         avoid: BTreeSet::new(),
-        checksums: false,
     }
 }
 

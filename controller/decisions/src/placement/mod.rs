@@ -24,7 +24,7 @@ mod tests;
 pub use add_replica::{ReplicaConstraints, place_additional, reserve, single_placement};
 pub use class_change::{Step, add_planned_replica, plan_class_change};
 pub use from_snapshot::{InitialReplica, place_by_transfer, place_from_snapshot};
-pub use inventory::{DEFAULT_REPLICAS, nodes, outdated_rules, placement_spec};
+pub use inventory::{default_replicas, nodes, outdated_rules, placement_spec};
 pub use moves::{finished_moves, redirect_move};
 pub use replica_count::{plan_replica_count, staying_replicas};
 
@@ -73,8 +73,6 @@ pub struct PlacementSpec {
     pub clones: BTreeMap<(String, String), u64>,
     /// Nodes and pools that are chosen last.
     pub avoid: BTreeSet<(String, String)>,
-    /// Whether the replicas have checksums.
-    pub checksums: bool,
 }
 
 /// A node as the planner sees it.
@@ -95,8 +93,6 @@ pub struct Node {
     pub properties: BTreeMap<String, String>,
     /// The node's pools.
     pub pools: Vec<Pool>,
-    /// Whether its satellite is too old for checksums.
-    pub lacks_checksums: bool,
 }
 
 /// A pool on one node as the planner sees it.
@@ -347,9 +343,6 @@ fn admit_pool(spec: &PlacementSpec, node: &Node, pool: &Pool) -> Result<(u64, u6
     }
     if !node.online {
         return Err("the node is not connected".into());
-    }
-    if spec.checksums && node.lacks_checksums {
-        return Err("its satellite is too old for checksums; upgrade it".into());
     }
     let (capacity, free) = match &pool.report {
         Report::None => return Err("the node has not reported the pool yet".into()),

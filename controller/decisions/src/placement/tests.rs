@@ -37,7 +37,6 @@ pub(super) fn node(name: &str, properties: &[(&str, &str)]) -> Node {
             .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
             .collect(),
         pools: vec![pool("sp01")],
-        lacks_checksums: false,
     }
 }
 

@@ -235,7 +235,15 @@ fn members(
     missing: &BTreeSet<(ReplicaId, &str)>,
 ) -> Vec<AdoptedReplica> {
     let mut replicas: BTreeMap<ReplicaId, AdoptedReplica> = BTreeMap::new();
-    for one in candidates {
+    // A rollback leaves the overwritten replica beside the new one.
+    let is_overwritten = |one: &Candidate<'_>| {
+        let mut neighbours = candidates
+            .iter()
+            .filter(|other| other.found.node == one.found.node);
+        one.lineage() != best.lineage() && neighbours.any(|other| other.lineage() == best.lineage())
+    };
+    let (overwritten, present): (Vec<_>, Vec<_>) = candidates.iter().partition(|one| is_overwritten(one));
+    for one in present {
         let in_sync = current.contains(&one.found.replica);
         let replica = AdoptedReplica {
             replica: one.found.replica,
@@ -249,7 +257,8 @@ fn members(
         let Some(location) = row.and_then(|row| row.locations.get(id)) else {
             continue;
         };
-        let is_missing = missing.contains(&(*id, member.node.as_str()));
+        let is_missing = missing.contains(&(*id, member.node.as_str()))
+            || overwritten.iter().any(|one| one.found.replica == *id);
         if replicas.contains_key(id) || is_missing {
             continue;
         }

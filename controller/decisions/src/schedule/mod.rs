@@ -8,7 +8,7 @@ mod zone;
 use jiff::{SignedDuration, Timestamp};
 use stor_catalogue::Time;
 pub use stor_catalogue::schedule::MAX_NAME;
-use stor_catalogue::schedule::{RewindSchedule, Schedule, ScheduleRun};
+use stor_catalogue::schedule::{RewindSchedule, Schedule, ScheduleRun, StoredScheduleSpec, is_requested};
 use stor_input::duration::age;
 
 pub use cron::{Cron, InvalidCron};
@@ -60,6 +60,14 @@ pub fn due_run(schedule: &Schedule, now: Timestamp) -> Option<ScheduleRun> {
     })
 }
 
+/// The number of runs in the 30 days from the run at `first`. Verifying one of so many backups is as often as a scrub.
+pub fn runs_in_a_month(spec: &StoredScheduleSpec, first: Timestamp) -> u16 {
+    let Ok(cron) = Cron::of(spec) else { return 1 };
+    let runs = std::iter::successors(Some(first), |run| cron.next_after(*run));
+    let in_month = runs.take_while(|run| run.duration_since(first) < SignedDuration::from_hours(30 * 24));
+    in_month.count().try_into().unwrap_or(u16::MAX)
+}
+
 /// What precedes the time in a name. Neither two primaries of a volume nor two runs at a repeated time must give their
 /// backups the same names.
 fn prefix(schedule: &Schedule, time: Timestamp) -> String {
@@ -97,17 +105,14 @@ pub fn requested_run(schedule: &Schedule, now: Timestamp) -> ScheduleRun {
 /// Whether the run that is due lets the previous one finish first. A request shortly before the planned time would
 /// otherwise make it fail.
 pub fn yields_to_previous_run(schedule: &Schedule, now: Timestamp) -> bool {
-    let was_requested = |run: &ScheduleRun| {
-        Timestamp::from_second(run.planned)
-            .is_ok_and(|time| run.snapshot_name != planned_name(schedule, time))
-    };
-    schedule.run.as_ref().is_some_and(was_requested)
+    let previous = schedule.run.as_ref();
+    previous.is_some_and(|run| is_requested(&run.snapshot_name))
         && next_run(schedule).is_some_and(|due| now.duration_since(due) < MAX_WAIT_FOR_REQUESTED_RUN)
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use stor_catalogue::schedule::{Retention, StoredScheduleSpec, Target};
+    use stor_catalogue::schedule::{Retention, Target};
 
     use super::*;
     use crate::samples::at;
@@ -145,6 +150,18 @@ pub(crate) mod tests {
         for now in ["2026-03-02T02:00:00", "2026-03-03T01:59:59", "2026-03-01T03:00"] {
             assert_eq!(due_run(&schedule, at(now)), None, "{now}");
         }
+    }
+
+    #[test]
+    fn a_month_has_at_least_one_run() {
+        let runs = ["0 2 * * *", "0 * * * *", "0 2 1 7 *"].map(|cron| {
+            let spec = StoredScheduleSpec {
+                cron: cron.into(),
+                ..nightly().spec
+            };
+            runs_in_a_month(&spec, at("2026-07-01T02:00"))
+        });
+        assert_eq!(runs, [30, 720, 1]);
     }
 
     #[test]

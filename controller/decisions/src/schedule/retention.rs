@@ -23,10 +23,24 @@ const DAY: u64 = 86_400;
 type Period = fn(Date) -> (i16, i16);
 
 /// The snapshots of one volume that no rule keeps. `series` is ordered newest first.
+///
+/// A run on request is often made just after a mistake. It therefore displaces no scheduled snapshot, and no earlier
+/// requested one merely by being made on the same day.
 pub fn expired(series: &[OwnedSnapshot], spec: &StoredScheduleSpec) -> Vec<SnapshotId> {
+    let rules = spec.retention;
+    let last = rules.last.max(rules.daily).max(rules.weekly).max(rules.monthly);
+    let scheduled: Vec<_> = series.iter().filter(|one| !one.is_requested).cloned().collect();
+    let of_scheduled = expired_by(rules, &scheduled, spec);
+    let of_all = expired_by(Retention { last, ..rules }, series, spec);
+    let is_expired =
+        |one: &&OwnedSnapshot| if one.is_requested { &of_all } else { &of_scheduled }.contains(&one.id);
+    series.iter().filter(is_expired).map(|one| one.id).collect()
+}
+
+fn expired_by(rules: Retention, series: &[OwnedSnapshot], spec: &StoredScheduleSpec) -> BTreeSet<SnapshotId> {
     // Only a newer release can have stored an unknown zone. Its periods are unknown too.
     let Ok(zone) = super::zone::of(spec) else {
-        return Vec::new();
+        return BTreeSet::new();
     };
     let is_damaged = |one: &OwnedSnapshot| matches!(one.content, Content::Damaged(_));
     let counted = |with_damaged| {
@@ -34,8 +48,8 @@ pub fn expired(series: &[OwnedSnapshot], spec: &StoredScheduleSpec) -> Vec<Snaps
             .iter()
             .filter(move |one| one.content == Content::Good || with_damaged && is_damaged(one))
     };
-    let [good, any] = [false, true]
-        .map(|with_damaged| kept(&counted(with_damaged).collect::<Vec<_>>(), spec.retention, &zone));
+    let [good, any] =
+        [false, true].map(|with_damaged| kept(&counted(with_damaged).collect::<Vec<_>>(), rules, &zone));
     let is_expired = |one: &&OwnedSnapshot| {
         let kept = if is_damaged(one) { &any } else { &good };
         !kept.contains(&one.id) && one.successor(series).is_some()
@@ -117,7 +131,12 @@ mod tests {
 
     fn snapshot(planned: i64, content: Content) -> OwnedSnapshot {
         let id = SnapshotId(uuid::Uuid::from_u128(planned.unsigned_abs().into()));
-        OwnedSnapshot { id, planned, content }
+        OwnedSnapshot {
+            id,
+            planned,
+            content,
+            is_requested: false,
+        }
     }
 
     fn rules(last: u16, daily: u16, weekly: u16, monthly: u16) -> StoredScheduleSpec {
@@ -165,6 +184,26 @@ mod tests {
         ] {
             assert_eq!(remaining(&retention), expected, "{retention:?}");
         }
+    }
+
+    #[test]
+    fn a_run_on_request_displaces_no_scheduled_one() {
+        let (night, day) = (at("2027-01-05T02:00").as_second(), 86_400);
+        let requested = |planned| OwnedSnapshot {
+            is_requested: true,
+            ..snapshot(planned, Content::Good)
+        };
+        let mut series = vec![requested(night + 2), requested(night + 1)];
+        series.extend([night, night - day].map(|planned| snapshot(planned, Content::Good)));
+        for retention in [rules(2, 0, 0, 0), rules(0, 2, 0, 0)] {
+            assert_eq!(expired(&series, &retention), [], "{retention:?}");
+        }
+        // Later runs displace both kinds.
+        series.splice(
+            ..0,
+            [2, 1].map(|days| snapshot(night + days * day, Content::Good)),
+        );
+        assert_eq!(expired(&series, &rules(0, 2, 0, 0)).len(), 4);
     }
 
     #[test]

@@ -12,12 +12,14 @@ use crate::observed::Observations;
 /// Builds the API object of a remote, without its secrets. A tenant sees neither its location nor other tenants.
 pub fn remote(row: &remote::Remote, tenant: Option<&str>) -> Remote {
     let settings = &row.spec.settings;
-    let mut remote = Remote::default();
-    remote.name.clone_from(&row.spec.name);
-    remote.encrypted = settings.passphrase.is_some();
-    remote.max_bytes_per_second = row.spec.max_bytes_per_second;
-    remote.created = row.created.to_string();
-    remote.revision = row.revision;
+    let mut remote = Remote {
+        name: row.spec.name.clone(),
+        encrypted: settings.passphrase.is_some(),
+        max_bytes_per_second: row.spec.max_bytes_per_second,
+        created: row.created.to_string(),
+        revision: row.revision,
+        ..Remote::default()
+    };
     if let Some(tenant) = tenant {
         remote.tenants = vec![tenant.to_owned()];
         return remote;
@@ -64,11 +66,24 @@ pub fn backup(remote: &str, entry: Entry, damaged: &[Damage]) -> Backup {
     backup
 }
 
+/// Builds the API object of a backup in the trash. `deleted` belongs to its remote.
+pub fn deleted_backup(remote: &str, entry: Entry, deleted: &[row::DeletedBackup]) -> Backup {
+    let record = entry.record.as_ref().ok();
+    let row = record.and_then(|record| deleted.iter().find(|one| one.is(&record.description)));
+    Backup {
+        expires: row.and_then(|row| super::trash::expires(&row.time, row.keep_seconds)),
+        ..backup(remote, entry, &[])
+    }
+}
+
 /// Builds the API object of a job. A tenant does not see the storage nodes.
 pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob {
-    let mut job = BackupJob::default();
-    (job.id, job.kind) = (row.id.to_string(), row::kind_of(&row.task));
-    job.schedule = row.task.run().map(|run| run.schedule.clone());
+    let mut job = BackupJob {
+        id: row.id.to_string(),
+        kind: row::kind_of(&row.task),
+        schedule: row.task.run().map(|run| run.schedule.clone()),
+        ..BackupJob::default()
+    };
     match row.task {
         Task::Restore { target_name, .. } => job.target = Some(target_name),
         Task::Overwrite(task) => {

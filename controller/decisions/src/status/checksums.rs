@@ -16,11 +16,13 @@ use crate::verdict::snapshot::judge;
 use crate::verdict::{Defect, Verdict, is_failing, needs_repair};
 
 pub(super) fn status(volume: &Volume, observed: &Observations) -> ChecksumStatus {
-    let mut status = ChecksumStatus::default();
-    status.state = match phase(volume, observed) {
-        None | Some(ChecksumPhase::Off) => ChecksumState::Off,
-        Some(ChecksumPhase::Converting) => ChecksumState::Converting,
-        Some(ChecksumPhase::On) => ChecksumState::On,
+    let mut status = ChecksumStatus {
+        state: match phase(volume, observed) {
+            None | Some(ChecksumPhase::Off) => ChecksumState::Off,
+            Some(ChecksumPhase::Converting) => ChecksumState::Converting,
+            Some(ChecksumPhase::On) => ChecksumState::On,
+        },
+        ..ChecksumStatus::default()
     };
     let (size, is_converting) = (volume.row.size, status.state == ChecksumState::Converting);
     let replicas = volume
@@ -55,9 +57,12 @@ pub(super) fn status(volume: &Volume, observed: &Observations) -> ChecksumStatus
         .filter(|check| check.state.pending)
         .count() as u64;
     for check in volume.damaged_snapshots().cloned() {
-        let mut damaged = DamagedSnapshot::default();
-        (damaged.name, damaged.node) = (check.name, check.node);
-        (damaged.sectors, damaged.offsets) = (check.state.damaged, check.state.offsets);
+        let damaged = DamagedSnapshot {
+            name: check.name,
+            node: check.node,
+            sectors: check.state.damaged,
+            offsets: check.state.offsets,
+        };
         status.damaged_snapshots.push(damaged);
     }
     status

@@ -1,7 +1,7 @@
 //! The disks of nodes, and the pools that they belong to.
 
 use prost::Message as _;
-use stor_api::objects::{Disk, DiskDetails, DiskPool};
+use stor_api::objects::{Disk, DiskPool};
 use stor_catalogue::pool::Pool;
 use stor_proto::satellite as proto;
 
@@ -59,8 +59,8 @@ impl<'a> DiskOwners<'a> {
     }
 
     /// Builds the API object for a disk of `node`. One that the catalogue needs is not wipeable.
-    pub fn disk(&self, node: &str, disk: &proto::Disk) -> DiskDetails {
-        let mut details = DiskDetails::from(Disk {
+    pub fn disk(&self, node: &str, disk: &proto::Disk) -> Disk {
+        let mut details = Disk {
             node: node.to_owned(),
             path: disk.path.clone(),
             size_bytes: disk.size_bytes,
@@ -70,13 +70,14 @@ impl<'a> DiskOwners<'a> {
             in_use: disk.in_use.clone(),
             wipeable: disk.wipeable,
             version: disk_version(disk),
-        });
-        details.kind.clone_from(&disk.kind);
-        details.links.clone_from(&disk.links);
+            kind: disk.kind.clone(),
+            links: disk.links.clone(),
+            pool: None,
+        };
         let mut pool = DiskPool::default();
         let note = if let Some(Pool { spec, .. }) = self.pools_on(node, disk).first() {
             (pool.name, pool.node, pool.in_catalogue) = (spec.name.clone(), spec.node.clone(), true);
-            details.disk.wipeable = false;
+            details.wipeable = false;
             if disk.wipeable {
                 ", which is not active on it"
             } else {
@@ -93,13 +94,13 @@ impl<'a> DiskOwners<'a> {
         } else {
             return details;
         };
-        details.disk.in_use = format!("holds pool {} of node {}{note}", pool.name, pool.node);
+        details.in_use = format!("holds pool {} of node {}{note}", pool.name, pool.node);
         details.pool = Some(pool);
         details
     }
 
     /// The block devices that online nodes report, sorted by node and path.
-    pub fn disks(&self, node: Option<&str>) -> Vec<DiskDetails> {
+    pub fn disks(&self, node: Option<&str>) -> Vec<Disk> {
         let mut disks: Vec<_> = self
             .observed
             .nodes()

@@ -4,7 +4,6 @@ use stor_api::objects::{Engine, EngineIssue, EngineRollout, EngineRolloutState, 
 use stor_catalogue::attachment::Purpose;
 use stor_catalogue::engine_rollout::{ChangeState, EngineChange, Rollout, RolloutPhase};
 use stor_catalogue::volume::Volume;
-use stor_proto::Features;
 use stor_proto::satellite::{EngineState, EngineStatus};
 
 use super::{replicas, volume_health, volume_state_name};
@@ -38,11 +37,6 @@ impl<'a> Reported<'a> {
         let report = observed
             .node(node)
             .ok_or_else(|| format!("node {node} is not connected"))?;
-        if !report.features.contains(Features::ENGINE_CHANGES) {
-            return Err(format!(
-                "the satellite of node {node} is too old; upgrade it first"
-            ));
-        }
         let status = report
             .engines
             .get(&row.row.volume)
@@ -71,8 +65,11 @@ impl<'a> Reported<'a> {
 /// Builds the API objects for the engines of a volume.
 pub fn engines(row: &Volume, observed: &Observations) -> Vec<Engine> {
     let engine = |node: &str| {
-        let mut engine = Engine::default();
-        (engine.volume, engine.node) = (row.name.clone(), node.to_owned());
+        let mut engine = Engine {
+            volume: row.name.clone(),
+            node: node.to_owned(),
+            ..Engine::default()
+        };
         match Reported::of(row, node, observed) {
             Ok(reported) => {
                 engine.version = Some(reported.status.version.clone());
@@ -97,28 +94,28 @@ pub fn rollout(row: &Rollout, changes: &[EngineChange]) -> EngineRollout {
     let left_out = row.settings.left_out.iter();
     let left_out = left_out.map(|one| EngineIssue::new(&one.volume, &one.node, &one.reason));
     let left_out = left_out.chain(in_state(ChangeState::Skipped).map(issue));
-    let mut rollout = EngineRollout::default();
-    rollout.id = row.id;
-    rollout.state = match row.phase {
-        RolloutPhase::Canary => EngineRolloutState::Canary,
-        RolloutPhase::Soak => EngineRolloutState::Soak,
-        RolloutPhase::Upgrading => EngineRolloutState::Upgrading,
-        RolloutPhase::RollingBack => EngineRolloutState::RollingBack,
-        RolloutPhase::Upgraded => EngineRolloutState::Upgraded,
-        RolloutPhase::RolledBack => EngineRolloutState::RolledBack,
-    };
-    rollout.reason.clone_from(&row.reason);
-    rollout.total = changes.len() as u64 - count(ChangeState::Skipped);
-    rollout.done = count(ChangeState::Done);
-    rollout.left_out_count = row.settings.left_out_count + count(ChangeState::Skipped);
-    rollout.left_out = left_out.take(MAX_NAMED_ENGINES).collect();
-    rollout.failed_count = count(ChangeState::Failed);
-    rollout.failed = in_state(ChangeState::Failed)
-        .take(MAX_NAMED_ENGINES)
-        .map(issue)
-        .collect();
-    rollout.soak_seconds = row.settings.soak_seconds;
-    rollout.started = Some(row.started.to_string());
-    rollout.ended = row.ended.as_ref().map(ToString::to_string);
-    rollout
+    EngineRollout {
+        id: row.id,
+        state: match row.phase {
+            RolloutPhase::Canary => EngineRolloutState::Canary,
+            RolloutPhase::Soak => EngineRolloutState::Soak,
+            RolloutPhase::Upgrading => EngineRolloutState::Upgrading,
+            RolloutPhase::RollingBack => EngineRolloutState::RollingBack,
+            RolloutPhase::Upgraded => EngineRolloutState::Upgraded,
+            RolloutPhase::RolledBack => EngineRolloutState::RolledBack,
+        },
+        reason: row.reason.clone(),
+        total: changes.len() as u64 - count(ChangeState::Skipped),
+        done: count(ChangeState::Done),
+        left_out_count: row.settings.left_out_count + count(ChangeState::Skipped),
+        left_out: left_out.take(MAX_NAMED_ENGINES).collect(),
+        failed_count: count(ChangeState::Failed),
+        failed: in_state(ChangeState::Failed)
+            .take(MAX_NAMED_ENGINES)
+            .map(issue)
+            .collect(),
+        soak_seconds: row.settings.soak_seconds,
+        started: Some(row.started.to_string()),
+        ended: row.ended.as_ref().map(ToString::to_string),
+    }
 }

@@ -56,6 +56,7 @@ fn stuck(node: &Node, facts: &StatusInputs<'_>) -> Option<Check> {
         | EvacuationAction::InProgress(_)
         | EvacuationAction::PendingRemoval
         | EvacuationAction::Redirect(_)
+        | EvacuationAction::GiveWay(_)
         | EvacuationAction::Abandon(_) => None,
     });
     // Only a drain waits for snapshot replicas. Those on a lost node are abandoned.

@@ -23,7 +23,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     let mut checks = controllers(&inputs.controllers);
     checks.extend(nodes(inputs.nodes, &disposable_nodes(&inputs)));
     checks.extend(super::duplicates::checks(&inputs));
-    checks.extend(super::pools::checks(inputs.pools, inputs.observed));
+    checks.extend(super::pools::checks(inputs.pools, inputs.rows, inputs.observed));
     checks.extend(volumes(inputs.rows, inputs.volumes, inputs.observed));
     checks.extend(super::waits::checks(inputs.rows, inputs.observed));
     checks.extend(super::overload::checks(inputs.rows, inputs.observed));
@@ -61,6 +61,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
         .progress()
         .map(|line| format!("engines: {line}"));
     Status {
+        cluster_name: None,
         cluster_id: inputs.cluster_id,
         version: env!("CARGO_PKG_VERSION").into(),
         health,
@@ -289,7 +290,7 @@ fn suspended_remedy(row: &volume::Volume, volume: &Volume, observed: &Observatio
     if offline {
         remedies.push("bring the listed nodes back online".to_owned());
     } else if remedies.is_empty() {
-        // An older engine reports no faults.
+        // The engine has reported no fault yet.
         remedies.push(
             "bring the listed nodes back online, or free space in their pools if they are full".to_owned(),
         );

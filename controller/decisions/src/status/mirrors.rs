@@ -30,22 +30,28 @@ pub fn mirror(
     observed: &Observations,
     now: Timestamp,
 ) -> Mirror {
-    let mut mirror = Mirror::default();
-    (mirror.name, mirror.remote, mirror.source) =
-        (volume.name.clone(), row.remote.clone(), row.source.clone());
-    (mirror.volume_id, mirror.tenant) = (row.volume.to_string(), volume.spec.tenant.clone());
-    (mirror.size_bytes, mirror.encrypted) = (volume.row.size, volume.format.wrapped_key.is_some());
-    (mirror.properties, mirror.created) = (volume.properties.clone(), row.created.to_string());
-    mirror.state = match row.lineage.marker {
-        Some(Marker::Demoted { .. }) => MirrorState::Demoting,
-        Some(Marker::Abandoned) => MirrorState::Rejoining,
-        Some(Marker::Promoted) if volume.phase == VolumePhase::Creating => MirrorState::Promoting,
-        _ if row.is_primary => MirrorState::Primary,
-        _ if row.wants_promotion => MirrorState::Promoting,
-        _ if row.followed().is_some() => MirrorState::Standby,
-        _ => MirrorState::Syncing,
+    let mut mirror = Mirror {
+        name: volume.name.clone(),
+        remote: row.remote.clone(),
+        source: row.source.clone(),
+        volume_id: row.volume.to_string(),
+        tenant: volume.spec.tenant.clone(),
+        size_bytes: volume.row.size,
+        encrypted: volume.format.wrapped_key.is_some(),
+        properties: volume.properties.clone(),
+        created: row.created.to_string(),
+        state: match row.lineage.marker {
+            Some(Marker::Demoted { .. }) => MirrorState::Demoting,
+            Some(Marker::Abandoned) => MirrorState::Rejoining,
+            Some(Marker::Promoted) if volume.phase == VolumePhase::Creating => MirrorState::Promoting,
+            _ if row.is_primary => MirrorState::Primary,
+            _ if row.wants_promotion => MirrorState::Promoting,
+            _ if row.followed().is_some() => MirrorState::Standby,
+            _ => MirrorState::Syncing,
+        },
+        generation: row.lineage.generation(),
+        ..Mirror::default()
     };
-    mirror.generation = row.lineage.generation();
     if let Some(point) = row.applied.as_ref().filter(|_| !row.lineage.is_final()) {
         let backup = &point.record.description;
         (mirror.backup, mirror.data_time) = (Some(backup.backup.to_string()), Some(backup.created.clone()));
@@ -96,20 +102,23 @@ pub fn mirror_group(
     members: &[Member<'_>],
     differences: &[Difference],
 ) -> MirrorGroup {
-    let member = |one: &Member<'_>| {
-        let mut member = MirrorGroupMember::default();
-        (member.name, member.volume_id) = (one.name.to_owned(), one.id.to_string());
-        member.exists = one.volume.is_some();
-        member.reason = row.errors.get(&one.id).filter(|_| !member.exists).cloned();
-        member
+    let member = |one: &Member<'_>| MirrorGroupMember {
+        name: one.name.to_owned(),
+        volume_id: one.id.to_string(),
+        exists: one.volume.is_some(),
+        reason: row.errors.get(&one.id).filter(|_| one.volume.is_none()).cloned(),
     };
-    let mut group = MirrorGroup::default();
-    (group.name, group.id) = (row.membership.name.clone(), row.membership.id.to_string());
-    (group.remote, group.primary_cluster) = (row.remote.clone(), row.primary.to_string());
-    (group.creates_standbys, group.created) = (row.template.is_some(), row.created.to_string());
-    group.members = members.iter().map(member).collect();
-    group.differences = differences.iter().map(ToString::to_string).collect();
-    group
+    MirrorGroup {
+        name: row.membership.name.clone(),
+        id: row.membership.id.to_string(),
+        remote: row.remote.clone(),
+        primary_cluster: row.primary.to_string(),
+        creates_standbys: row.template.is_some(),
+        created: row.created.to_string(),
+        members: members.iter().map(member).collect(),
+        differences: differences.iter().map(ToString::to_string).collect(),
+        ..MirrorGroup::default()
+    }
 }
 
 /// Whether the data is dated in the future, so that its age is unknown.

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use stor_api::objects::{
-    ClassDetails, ClassSpec, Event, Locality, Mount, Node, NodeDetails, NodeKind, NodeLeaving, NodeState,
-    Orphan, Pool, PoolState, Severity, Transport,
+    Class, ClassSpec, Event, Locality, Mount, Node, NodeKind, NodeLeaving, NodeState, Orphan, Pool,
+    PoolState, Severity, Transport,
 };
-use stor_catalogue::class::Class;
 use stor_catalogue::node::{self, EvacuationMode};
-use stor_catalogue::{event, pool};
+use stor_catalogue::{class, event, pool};
 
 use crate::observed::Observations;
 use crate::placement::provision_limit;
@@ -34,6 +33,7 @@ pub fn node(row: &node::Node, observed: &Observations) -> Node {
             EvacuationMode::Drain => NodeLeaving::Drain,
             EvacuationMode::Lost => NodeLeaving::Lost,
         }),
+        cordoned: row.cordoned,
         properties: row.properties.clone(),
         tenant: row.tenant.clone(),
         data_address: row.data_address.clone(),
@@ -52,13 +52,6 @@ pub fn node(row: &node::Node, observed: &Observations) -> Node {
             .map(|last_report| last_report.time.clone()),
         revision: row.revision,
     }
-}
-
-/// Builds the API object for a node, with all its fields.
-pub fn node_details(row: &node::Node, observed: &Observations) -> NodeDetails {
-    let mut details = NodeDetails::from(node(row, observed));
-    details.cordoned = row.cordoned;
-    details
 }
 
 /// Builds the API object for a pool on one node.
@@ -107,14 +100,20 @@ pub fn pool(row: &pool::Pool, observed: &Observations) -> Pool {
         // The orphans of an offline node are not listed, so its pool counts as unchecked.
         checked: observed.online(&row.spec.node) && last_report.is_some_and(|report| report.checked),
         revision: row.revision,
+        checksum_errors: 0,
+        checksum_repairs: 0,
+        last_checksum_error: None,
+        full_in_seconds: None,
+        id: None,
+        disks: Vec::new(),
+        extension: None,
     }
 }
 
 /// Builds the API object for a class.
-pub fn class(row: &Class) -> ClassDetails {
+pub fn class(row: &class::Class) -> Class {
     let spec = &row.spec;
-    let mut class = ClassDetails::default();
-    class.spec = ClassSpec {
+    let spec = ClassSpec {
         name: spec.name.clone(),
         replicas: spec.replicas,
         pool: spec.pool.clone(),
@@ -123,17 +122,19 @@ pub fn class(row: &Class) -> ClassDetails {
         spread: spec.anti_affinity.clone(),
         together: spec.affinity.clone(),
         scrub_days: spec.scrub_days,
+        sector_size: spec.sector_size,
+        silence_timeout_ms: spec.timeouts.silence_ms,
+        request_timeout_ms: spec.timeouts.request_ms,
+        locality: spec.locality.then_some(Locality::BestEffort),
+        checksums: spec.checksums.map(Into::into),
+        keep_deleted_seconds: spec.keep_deleted,
+    };
+    Class {
+        spec,
+        ceiling: row.ceiling.into(),
+        volumes: row.volumes,
+        revision: row.revision,
     }
-    .into();
-    class.spec.sector_size = spec.sector_size;
-    class.spec.checksums = spec.checksums.map(Into::into);
-    class.spec.silence_timeout_ms = spec.timeouts.silence_ms;
-    class.spec.request_timeout_ms = spec.timeouts.request_ms;
-    class.spec.locality = spec.locality.then_some(Locality::BestEffort);
-    class.spec.keep_deleted_seconds = spec.keep_deleted;
-    class.ceiling = row.ceiling.into();
-    (class.volumes, class.revision) = (row.volumes, row.revision);
-    class
 }
 
 /// The file systems that could hold pools, sorted by node and path.

@@ -38,14 +38,13 @@ fn is_saturated(load: &ReportedLoad) -> bool {
 
 /// Returns the load of at most `limit` pools, the longest queue first.
 pub fn pool_loads(observed: &Observations, limit: usize) -> Vec<PoolLoad> {
-    let to_api = |(node, name, reported): (&str, &str, &ReportedLoad)| {
-        let mut load = PoolLoad::default();
-        (load.name, load.node) = (name.to_owned(), node.to_owned());
-        load.queue = reported.queue;
-        load.latency_seconds =
-            (reported.latency_us > 0).then(|| Duration::from_micros(reported.latency_us).as_secs_f64());
-        load.saturated = is_saturated(reported);
-        load
+    let to_api = |(node, name, reported): (&str, &str, &ReportedLoad)| PoolLoad {
+        name: name.to_owned(),
+        node: node.to_owned(),
+        queue: reported.queue,
+        latency_seconds: (reported.latency_us > 0)
+            .then(|| Duration::from_micros(reported.latency_us).as_secs_f64()),
+        saturated: is_saturated(reported),
     };
     let mut all: Vec<PoolLoad> = loads(observed).map(to_api).collect();
     all.sort_by(|a, b| b.queue.total_cmp(&a.queue));
@@ -84,7 +83,7 @@ pub(super) fn checks(rows: &[Volume], observed: &Observations) -> Vec<Check> {
             &remedy,
         ));
     }
-    // A backlog shows a slow link only if no disk can explain it. An older satellite does not report its disks.
+    // A backlog shows a slow link only if no disk can explain it.
     let has_room = |node: &str| {
         let mut pools = observed
             .node(node)

@@ -2,6 +2,7 @@
 
 use stor_api::objects::{Check, Pool, PoolState, Severity};
 use stor_api::size;
+use stor_catalogue::volume::Volume;
 use stor_proto::MIN_POOL_FREE_BYTES;
 use stor_proto::satellite::PoolStatus;
 
@@ -16,7 +17,7 @@ const FULL_THRESHOLDS: [u128; 3] = [80, 90, 95];
 /// placed in it.
 const METADATA_FULL_PERCENT: u128 = 75;
 
-pub(super) fn checks(pools: &[Pool], observed: &Observations) -> Vec<Check> {
+pub(super) fn checks(pools: &[Pool], rows: &[Volume], observed: &Observations) -> Vec<Check> {
     let mut checks = Vec::new();
     for pool in pools {
         let report = observed
@@ -25,7 +26,11 @@ pub(super) fn checks(pools: &[Pool], observed: &Observations) -> Vec<Check> {
         match pool.state {
             PoolState::Failed => checks.push(failed(pool, report)),
             PoolState::Ready if pool.capacity_bytes > 0 => {
-                checks.extend(metadata(pool).into_iter().chain(full(pool)));
+                checks.extend(
+                    metadata(pool)
+                        .into_iter()
+                        .chain(full(pool, expendable_bytes(pool, rows, observed))),
+                );
             }
             PoolState::Ready | PoolState::Pending | PoolState::Offline => {}
         }
@@ -84,8 +89,21 @@ fn failed(pool: &Pool, report: Option<&PoolStatus>) -> Check {
     check("POOL_FAILED", Severity::Error, message, object(pool), &remedy)
 }
 
-fn full(pool: &Pool) -> Option<Check> {
-    let used = u128::from(pool.capacity_bytes.saturating_sub(pool.free_bytes)) * 100
+/// The space that the default trash would give back.
+fn expendable_bytes(pool: &Pool, rows: &[Volume], observed: &Observations) -> u64 {
+    let deleted = rows.iter().filter(|row| row.is_expendable());
+    let replicas = deleted.flat_map(|row| row.locations.iter().map(|(id, at)| (row.row.volume, *id, at)));
+    replicas
+        .filter(|(.., at)| at.pool == pool.name)
+        .filter_map(|(volume, id, _)| observed.replica(&pool.node, volume, id))
+        .fold(0, |sum, report| sum.saturating_add(report.allocated_bytes))
+}
+
+fn full(pool: &Pool, expendable: u64) -> Option<Check> {
+    let used = u128::from(
+        pool.capacity_bytes
+            .saturating_sub(pool.free_bytes.saturating_add(expendable)),
+    ) * 100
         / u128::from(pool.capacity_bytes);
     let level = FULL_THRESHOLDS.iter().rev().find(|level| used >= **level)?;
     let severity = if *level >= 90 {

@@ -86,7 +86,8 @@ pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
             ),
             "cluster".to_owned(),
             "bring every node back online, or declare it lost and delete it, and resolve the volumes listed \
-             here; this warning then clears automatically",
+             here; this warning then clears automatically. Tokens wait for most storage nodes, or for storctl \
+             controller resume-access",
         ));
     }
     checks

@@ -17,9 +17,11 @@ fn time(second: i64) -> String {
 
 /// Builds the API object, without the counts of volumes and snapshots.
 pub fn schedule(row: &row::Schedule, failures: &[VolumeFailure], now: Timestamp) -> Schedule {
-    let mut schedule = Schedule::default();
-    schedule.name.clone_from(&row.name);
-    schedule.cron.clone_from(&row.spec.cron);
+    let mut schedule = Schedule {
+        name: row.name.clone(),
+        cron: row.spec.cron.clone(),
+        ..Schedule::default()
+    };
     match &row.spec.target {
         Target::Volume(name) => schedule.target.volume = Some(name.clone()),
         Target::Class(name) => schedule.target.class = Some(name.clone()),

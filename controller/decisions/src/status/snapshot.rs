@@ -87,6 +87,7 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, observed: &Observa
         copies,
         wanted_copies: wanted as u64,
         revision: one.revision,
+        freeze: crate::freeze::result(one),
     }
 }
 

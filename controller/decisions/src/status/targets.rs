@@ -11,22 +11,27 @@ const MAX_STANDBY_NODES: usize = 16;
 /// Builds the API object, which has no secrets.
 pub fn target(facts: &Facts<'_>) -> Target {
     let (row, spec) = (facts.target, &facts.target.spec);
-    let mut target = Target::default();
-    target.name.clone_from(&spec.name);
-    target.volume.clone_from(&facts.volume.name);
-    (target.protocol, target.address, target.port) = (spec.protocol, spec.address(), spec.protocol.port());
-    target.qualified_name = spec.qualified_name();
-    target.initiators = spec.initiators.keys().cloned().collect();
-    target.authentication = spec.authenticates();
-    target.nodes.clone_from(&spec.nodes);
-    target.gateway = facts.gateway().map(str::to_owned);
-    target.standby = facts
-        .standby()
-        .take(MAX_STANDBY_NODES)
-        .map(|node| node.name.clone())
-        .collect();
-    target.sector_size = facts.volume.format.sector_bytes();
-    (target.created, target.revision) = (row.created.to_string(), row.revision);
+    let mut target = Target {
+        name: spec.name.clone(),
+        volume: facts.volume.name.clone(),
+        protocol: spec.protocol,
+        address: spec.address(),
+        port: spec.protocol.port(),
+        qualified_name: spec.qualified_name(),
+        initiators: spec.initiators.keys().cloned().collect(),
+        authentication: spec.authenticates(),
+        nodes: spec.nodes.clone(),
+        gateway: facts.gateway().map(str::to_owned),
+        standby: facts
+            .standby()
+            .take(MAX_STANDBY_NODES)
+            .map(|node| node.name.clone())
+            .collect(),
+        sector_size: facts.volume.format.sector_bytes(),
+        created: row.created.to_string(),
+        revision: row.revision,
+        ..Target::default()
+    };
     let (condition, reason) = facts.condition();
     let is_unlisted = facts
         .nodes

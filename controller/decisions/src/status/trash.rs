@@ -2,19 +2,35 @@
 
 use std::time::Duration;
 
-use stor_api::objects::DeletedVolume;
+use stor_api::objects::{DeletedVolume, OverwrittenContent};
 use stor_api::size;
+use stor_catalogue::Time;
+use stor_catalogue::snapshot::Overwritten;
 use stor_catalogue::volume::{Trash, Volume};
 
+/// The end of a time in the trash.
+pub(super) fn expires(since: &Time, keep_seconds: u64) -> Option<String> {
+    let end = since
+        .timestamp()?
+        .checked_add(Duration::from_secs(keep_seconds))
+        .ok()?;
+    Some(format!("{end:.3}"))
+}
+
+pub(super) fn overwritten(row: &Overwritten) -> OverwrittenContent {
+    OverwrittenContent {
+        name: row.name.clone(),
+        expires: expires(&row.time, row.keep_seconds).unwrap_or_default(),
+    }
+}
+
 pub(super) fn deleted(trash: &Trash) -> DeletedVolume {
-    let expires = || {
-        let since = trash.since.as_ref()?.time.timestamp()?;
-        since.checked_add(Duration::from_secs(trash.keep_seconds?)).ok()
-    };
-    let mut deleted = DeletedVolume::default();
-    deleted.expires = expires().map(|time| format!("{time:.3}"));
-    (deleted.name, deleted.time) = (trash.name.clone(), trash.deleted.to_string());
-    deleted
+    let time = trash.since.as_ref().zip(trash.keep_seconds);
+    DeletedVolume {
+        expires: time.and_then(|(since, seconds)| expires(&since.time, seconds)),
+        name: trash.name.clone(),
+        time: trash.deleted.to_string(),
+    }
 }
 
 /// The reason for the state of a volume that has given up its name.

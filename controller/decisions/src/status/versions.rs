@@ -1,5 +1,5 @@
 //! Notices about version skew among controllers, satellites and engines. They are informational, because an upgrade
-//! waits for a healthy cluster between its steps.
+//! waits for a healthy cluster between its steps. Only a satellite that is refused for its release is a warning.
 //!
 //! Daemons are compared by their version numbers and their features. Their build IDs would also differ between
 //! architectures, so only an engine and its satellite are compared by build.
@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use stor_api::objects::{Check, EngineRollout, Severity};
 use stor_catalogue::feature_version::NEWEST;
+use stor_host::release::TooOld;
 use stor_proto::Features;
 
 use crate::observed::Observations;
@@ -46,7 +47,18 @@ pub(super) fn checks(observed: &Observations, rollout: &EngineRollout) -> Vec<Ch
     ]
     .into_iter()
     .flatten()
+    .chain(observed.refused.iter().map(refused))
     .collect()
+}
+
+fn refused((node, refusal): (&String, &TooOld)) -> Check {
+    Check {
+        code: "SATELLITE_TOO_OLD".into(),
+        severity: Severity::Warning,
+        message: refusal.reason(),
+        objects: vec![format!("node/{node}")],
+        remedy: TooOld::remedy(),
+    }
 }
 
 /// Describes software that differs from the leader's. `features` compares its features with the leader's.

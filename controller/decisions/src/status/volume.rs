@@ -2,7 +2,7 @@
 
 use stor_api::objects::{
     Attachment, AttachmentRole, AttachmentState, Counters, PlacementRules, Replica, ReplicaState, Scrub,
-    ScrubState, Volume, VolumeDetails, VolumeState,
+    ScrubState, Volume, VolumeState,
 };
 use stor_catalogue::attachment::{self, Purpose};
 use stor_catalogue::replica::ReplicaPhase;
@@ -19,50 +19,8 @@ use crate::placement::rebalance::locality;
 use crate::placement::slow_replicas;
 use crate::{drbd_device, recovery};
 
-/// Like [`volume()`], with the volume's format and the use of its devices.
-pub fn volume_details(row: &volume::Volume, observed: &Observations) -> VolumeDetails {
-    let mut details = VolumeDetails::new(
-        volume(row, observed),
-        row.format.sector_bytes(),
-        row.format.wrapped_key.clone(),
-    );
-    details.open_on = drbd_device::nodes_with_use(row, DeviceUse::Open, observed);
-    details.idle_on = drbd_device::nodes_with_use(row, DeviceUse::Idle, observed);
-    details.offline_running = offline_use::nodes(
-        row,
-        &[OfflineUse::Idle, OfflineUse::Running, OfflineUse::Writing],
-        observed,
-    );
-    details.offline_writing = offline_use::nodes(row, &[OfflineUse::Writing], observed);
-    details.offline_unused = offline_use::nodes(row, &[OfflineUse::Unused, OfflineUse::Idle], observed);
-    let is_growing = |node: &&String| {
-        let engine = observed
-            .node(node)
-            .and_then(|report| report.engines.get(&row.row.volume));
-        engine
-            .and_then(|engine| engine.device_size)
-            .is_some_and(|size| size < row.row.size)
-    };
-    let attached = row.row.owner.iter().chain(row.secondaries.keys());
-    details.growing_on = attached.filter(is_growing).cloned().collect();
-    details.protected = row.protected;
-    (details.standby, details.restore_incomplete) = (row.standby, !row.standby && row.restore.is_some());
-    details.locality = locality::status(row, observed);
-    details.checksums = super::checksums::status(row, observed);
-    details.retired = row.deletion_deferred;
-    details.deleted = row.trash.as_deref().map(super::trash::deleted);
-    details.former_names.clone_from(&row.former_names);
-    details.target.clone_from(&row.target);
-    details.effective_limits = row.ceiling.is_limited().then(|| row.effective_limits().into());
-    let rules = details.rules.insert(PlacementRules::default());
-    rules.pool.clone_from(&row.spec.pool);
-    rules.tags.clone_from(&row.spec.tags);
-    rules.spread.clone_from(&row.spec.anti_affinity);
-    rules.together.clone_from(&row.spec.affinity);
-    details
-}
-
-/// Builds the API object for a volume, including its replicas, attachments and scrub.
+/// Builds the API object for a volume, including its replicas, attachments and scrub. The fields that depend on
+/// backups, schedules or its class are left empty.
 pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
     let replicas = replicas(row, observed);
     let (state, mut reason) = volume_health(row, &replicas, observed);
@@ -81,6 +39,16 @@ pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
             format!("{attach_reason}; {reason}")
         };
     }
+    let is_growing = |node: &&String| {
+        let engine = observed
+            .node(node)
+            .and_then(|report| report.engines.get(&row.row.volume));
+        engine
+            .and_then(|engine| engine.device_size)
+            .is_some_and(|size| size < row.row.size)
+    };
+    let attached = row.row.owner.iter().chain(row.secondaries.keys());
+    let offline = |uses: &[OfflineUse]| offline_use::nodes(row, uses, observed);
     Volume {
         name: row.name.clone(),
         id: row.row.volume.to_string(),
@@ -101,6 +69,35 @@ pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
         scrub: row.scrub.as_ref().map(|stored| scrub(row, stored, observed)),
         created: row.created.to_string(),
         revision: row.row.revision,
+        sector_size: row.format.sector_bytes(),
+        encrypted: row.format.wrapped_key.is_some(),
+        wrapped_key: row.format.wrapped_key.clone(),
+        open_on: drbd_device::nodes_with_use(row, DeviceUse::Open, observed),
+        idle_on: drbd_device::nodes_with_use(row, DeviceUse::Idle, observed),
+        offline_running: offline(&[OfflineUse::Idle, OfflineUse::Running, OfflineUse::Writing]),
+        offline_writing: offline(&[OfflineUse::Writing]),
+        offline_unused: offline(&[OfflineUse::Unused, OfflineUse::Idle]),
+        growing_on: attached.filter(is_growing).cloned().collect(),
+        retired: row.deletion_deferred,
+        protected: row.protected,
+        checksums: super::checksums::status(row, observed),
+        locality: locality::status(row, observed),
+        last_backup: None,
+        schedules: Vec::new(),
+        standby: row.standby,
+        restore_incomplete: !row.standby && row.restore.is_some(),
+        effective_limits: row.ceiling.is_limited().then(|| row.effective_limits().into()),
+        rules: Some(PlacementRules {
+            pool: row.spec.pool.clone(),
+            tags: row.spec.tags.clone(),
+            spread: row.spec.anti_affinity.clone(),
+            together: row.spec.affinity.clone(),
+        }),
+        outdated_rules: Vec::new(),
+        target: row.target.clone(),
+        deleted: row.trash.as_deref().map(super::trash::deleted),
+        former_names: row.former_names.clone(),
+        overwritten: row.overwritten.iter().map(super::trash::overwritten).collect(),
     }
 }
 
@@ -490,7 +487,7 @@ fn attachment_state(
     observed: &Observations,
 ) -> (AttachmentState, String) {
     if !observed.online(node) {
-        let wait = if stored.detaching && observed.is_detach_blocked(node, row.row.volume) {
+        let wait = if stored.detaching && offline_use::may_be_in_use(row, node, observed) {
             "; its device was in use, so the detach waits for the node, for --cancel or for --force"
                 .to_owned()
         } else if stored.detaching {

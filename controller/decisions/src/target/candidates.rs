@@ -3,7 +3,6 @@
 use ipnet::IpNet;
 use stor_api::name::TransportKind;
 use stor_catalogue::node::{Node, NodeKind};
-use stor_proto::Features;
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::Milestone;
 use stor_replication::volume_row::SyncState;
@@ -59,9 +58,6 @@ impl<'a> Facts<'a> {
         let Some(report) = self.observed.node(&node.name) else {
             return Some("is offline".into());
         };
-        if !report.features.contains(Features::TARGETS) {
-            return Some("needs a newer satellite".into());
-        }
         let protocol = spec.protocol.word();
         let mut probes = report
             .node_state

@@ -8,7 +8,6 @@ use stor_api::objects::TargetProtocol;
 use stor_catalogue::attachment::{Attachment, Purpose};
 use stor_catalogue::node::{EvacuationMode, NodeKind, Probe};
 use stor_catalogue::target::{StoredTargetSpec, TargetPhase, TargetStep};
-use stor_proto::Features;
 use stor_proto::satellite::{
     EngineStatus, GatewayStatus, ReplicaState, ReplicaStatus, Status, TargetStatus, TransportProbe,
 };
@@ -140,10 +139,7 @@ impl Scene {
             }],
             ..Status::default()
         };
-        let report = Arc::new(NodeReport {
-            features: Features::SUPPORTED,
-            ..NodeReport::new(status, self.now, String::new())
-        });
+        let report = Arc::new(NodeReport::new(status, self.now, String::new()));
         let online = self
             .nodes
             .iter()

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 use stor_api::calls;
 use stor_api::name::of_clone;
-use stor_api::objects::{self, RestoreRequest, SnapshotState, VolumeDetails, VolumeState};
+use stor_api::objects::{self, RestoreSpec, SnapshotState, Volume, VolumeState};
 
 use super::definitions::{discard, insert, new_record};
 use super::volume_definitions::refuse_encryption;
@@ -171,9 +171,12 @@ pub(super) async fn clone(client: &Client, name: &str, input: &Input<'_>) -> Res
         ..new_record(&request.name, &request.external_name, &group)
     };
     let target = insert(client, record).await?;
-    let mut spec = RestoreRequest::default();
-    (spec.name, spec.class) = (target.key.clone(), group.class_name().map(str::to_owned));
-    spec.replicas = u8::try_from(replicas).ok();
+    let spec = RestoreSpec {
+        name: target.key.clone(),
+        class: group.class_name().map(str::to_owned),
+        replicas: u8::try_from(replicas).ok(),
+        ..RestoreSpec::default()
+    };
     if let Err(problem) = client.api.send(calls::clone_volume(&source.key, &spec)).await {
         return Err(discard(client, &target, problem.into()).await);
     }
@@ -218,7 +221,7 @@ async fn progress(client: &Client, source: &str, target: &Definition) -> Result<
     let snapshot: Option<objects::Snapshot> = client
         .find(&format!("/snapshots/{source}/{}", of_clone(&target.key)))
         .await?;
-    let volume: Option<VolumeDetails> = client.find(&target.path()).await?;
+    let volume: Option<Volume> = client.find(&target.path()).await?;
     Ok(match (volume.map(|volume| volume.state), snapshot) {
         (_, Some(snapshot)) if snapshot.state == SnapshotState::Failed => Progress::Failed(snapshot.reason),
         (Some(VolumeState::Creating), _) | (None | Some(VolumeState::Deleting), Some(_)) => Progress::Cloning,

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 use stor_api::calls;
-use stor_api::objects::{VolumeChange, VolumeDetails};
+use stor_api::objects::{Volume, VolumeChange};
 
 use super::{check_volume_number, volume_definitions};
 use crate::client::Client;
@@ -260,7 +260,7 @@ pub(super) async fn modify(client: &Client, name: &str, input: &Input<'_>) -> Re
 }
 
 /// Names the replicas that the rules of a new group add and remove. A client expects neither from this request.
-fn replica_changes(definition: &Definition, before: &VolumeDetails, after: &VolumeDetails) -> Vec<Entry> {
+fn replica_changes(definition: &Definition, before: &Volume, after: &Volume) -> Vec<Entry> {
     let (name, before, after) = (definition.name(), staying(before), staying(after));
     let added = after
         .iter()

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 use stor_api::calls;
-use stor_api::objects::{ClassChange, ClassRequest};
+use stor_api::objects::{ClassChange, ClassSpec};
 
 use super::check_volume_number;
 use crate::client::Client;
@@ -45,9 +45,15 @@ pub(super) async fn create(client: &Client, input: &Input<'_>) -> Result<Reply> 
     if Group::find(client, name).await?.is_some() {
         return Err(exists());
     }
-    let mut class = ClassRequest::default();
-    (class.name, class.replicas, class.sector_size) = (key.clone(), rules.replicas, Some(SECTOR_SIZE));
-    (class.pool, class.spread, class.together) = (rules.pool, rules.spread, rules.together);
+    let class = ClassSpec {
+        name: key.clone(),
+        replicas: rules.replicas,
+        sector_size: Some(SECTOR_SIZE),
+        pool: rules.pool,
+        spread: rules.spread,
+        together: rules.together,
+        ..ClassSpec::default()
+    };
     match client.api.send(calls::create_class(&class)).await {
         Err(problem) if problem.code() == "exists" => return Err(exists()),
         result => drop(result?),
@@ -104,9 +110,13 @@ async fn change(client: &Client, group: &Group, request: &Modify) -> Result<Repl
     entries.extend(request.change.check(Scope::Defaults)?);
     if let Some(class) = group.class_name().filter(|_| rules != old) {
         let or_none = |rule: &Option<String>| Some(rule.clone().unwrap_or_default());
-        let mut change = ClassChange::default();
-        (change.replicas, change.pool) = (Some(rules.replicas), or_none(&rules.pool));
-        (change.spread, change.together) = (or_none(&rules.spread), or_none(&rules.together));
+        let change = ClassChange {
+            replicas: Some(rules.replicas),
+            pool: or_none(&rules.pool),
+            spread: or_none(&rules.spread),
+            together: or_none(&rules.together),
+            ..ClassChange::default()
+        };
         client.api.send(calls::change_class(class, &change)).await?;
     }
     let apply = |record: &mut GroupRecord| {

@@ -1,7 +1,7 @@
 //! Handlers for network interfaces. The active one has the node's address; Stor only stores the others.
 
 use stor_api::calls;
-use stor_api::objects::NodeUpdate;
+use stor_api::objects::NodeChange;
 
 use crate::client::Client;
 use crate::input::{Flag, Input, stor_name};
@@ -72,8 +72,10 @@ pub(super) async fn modify(client: &Client, node: &str, name: &str, input: &Inpu
 async fn store(client: &Client, node: &Node, new: &Interface) -> Result<Entry> {
     let shown = node.interfaces();
     if new.is_active.0 && shown.first().and_then(|active| active.address) != new.address {
-        let mut update = NodeUpdate::default();
-        update.address = new.address.map(|address| address.to_string());
+        let update = NodeChange {
+            address: new.address.map(|address| address.to_string()),
+            ..NodeChange::default()
+        };
         client.api.send(calls::update_node(node.key(), &update)).await?;
     }
     let apply = |record: &mut NodeRecord| {

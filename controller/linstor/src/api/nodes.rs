@@ -159,7 +159,10 @@ async fn change_properties(client: &Client, node: &Node, change: &Change) -> Res
         change.touches(&format!("{AUX}{key}")) && node.native.properties.get(key) != Some(value)
     });
     if !native.is_empty() {
-        let update = NodeChange { properties: native }.into();
+        let update = NodeChange {
+            properties: native,
+            address: None,
+        };
         client.api.send(calls::update_node(node.key(), &update)).await?;
     }
     if cordons != node.native.cordoned {

@@ -150,7 +150,10 @@ async fn take(client: &Client, requests: &[Create]) -> Result<Reply> {
         .collect::<Vec<_>>();
     client
         .api
-        .send(calls::create_snapshots(&SnapshotsSpec { snapshots }))
+        .send(calls::create_snapshots(&SnapshotsSpec {
+            snapshots,
+            freeze: false,
+        }))
         .await?;
     for (volume, name, record) in &planned {
         client

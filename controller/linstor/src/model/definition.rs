@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use stor_api::objects::{Replica, VolumeDetails, VolumeState};
+use stor_api::objects::{Replica, Volume, VolumeState};
 
 use super::controller::ControllerRecord;
 use super::group::{DEFAULT_GROUP, DEFAULT_KEY, Group};
@@ -64,7 +64,7 @@ pub(crate) struct Definition {
     pub(crate) key: String,
     pub(crate) record: DefinitionRecord,
     /// The volume, in any state.
-    pub(crate) native: Option<VolumeDetails>,
+    pub(crate) native: Option<Volume>,
 }
 
 pub(crate) fn not_found(name: &str) -> Error {
@@ -76,7 +76,7 @@ pub(crate) fn not_found(name: &str) -> Error {
 }
 
 /// The replicas that are not being removed or replaced.
-pub(crate) fn staying(volume: &VolumeDetails) -> Vec<&Replica> {
+pub(crate) fn staying(volume: &Volume) -> Vec<&Replica> {
     let active = || volume.replicas.iter().filter(|replica| !replica.leaving);
     active()
         .filter(|old| !active().any(|new| new.replaces == Some(old.id)))
@@ -87,7 +87,7 @@ impl Definition {
     pub(crate) async fn find(client: &Client, name: &str) -> Result<Option<Self>> {
         let key = stor_name(name)?;
         let record = client.record(&key).await?;
-        let native: Option<VolumeDetails> = client.find(&format!("/volumes/{key}")).await?;
+        let native: Option<Volume> = client.find(&format!("/volumes/{key}")).await?;
         Ok((record.is_some() || native.is_some()).then(|| Self {
             key,
             record: record.unwrap_or_default(),
@@ -105,8 +105,8 @@ impl Definition {
             return Ok(Vec::from_iter(Self::find(client, name).await?));
         }
         let mut records = client.records().await?;
-        let volumes: Vec<VolumeDetails> = client.api.list("/volumes").await?;
-        let join = |volume: VolumeDetails| Self {
+        let volumes: Vec<Volume> = client.api.list("/volumes").await?;
+        let join = |volume: Volume| Self {
             key: volume.name.clone(),
             record: records.remove(&volume.name).unwrap_or_default(),
             native: Some(volume),
@@ -132,14 +132,14 @@ impl Definition {
     }
 
     /// The volume, unless it has been deleted.
-    pub(crate) fn volume(&self) -> Option<&VolumeDetails> {
+    pub(crate) fn volume(&self) -> Option<&Volume> {
         self.native
             .as_ref()
             .filter(|volume| volume.state != VolumeState::Deleting)
     }
 
     /// The volume, for an operation that needs its data.
-    pub(crate) fn require_volume(&self) -> Result<&VolumeDetails> {
+    pub(crate) fn require_volume(&self) -> Result<&Volume> {
         self.volume().ok_or_else(|| {
             Error::new(
                 Code::Failed,
@@ -153,7 +153,7 @@ impl Definition {
     }
 
     /// Reads the volume again, during a wait.
-    pub(crate) async fn reload_volume(&self, client: &Client) -> Result<VolumeDetails> {
+    pub(crate) async fn reload_volume(&self, client: &Client) -> Result<Volume> {
         let volume = client.find(&self.path()).await?;
         volume.ok_or_else(|| {
             Error::new(
@@ -170,7 +170,7 @@ impl Definition {
     }
 
     pub(crate) fn is_deleting(&self) -> bool {
-        let is_deleting = |volume: &VolumeDetails| volume.state == VolumeState::Deleting && !volume.retired;
+        let is_deleting = |volume: &Volume| volume.state == VolumeState::Deleting && !volume.retired;
         self.native.as_ref().is_some_and(is_deleting) && !self.record.outlives_volume
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stor_api::name::check_property_key;
-use stor_api::objects::ClassRequest;
+use stor_api::objects::ClassSpec;
 
 use crate::input::{Flag, Number, stor_name};
 use crate::properties::AUX;
@@ -54,8 +54,8 @@ impl Default for Rules {
     }
 }
 
-impl From<&ClassRequest> for Rules {
-    fn from(class: &ClassRequest) -> Self {
+impl From<&ClassSpec> for Rules {
+    fn from(class: &ClassSpec) -> Self {
         Self {
             replicas: if class.replicas == 0 {
                 DEFAULT_REPLICAS

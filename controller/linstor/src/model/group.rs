@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use stor_api::objects::ClassDetails;
+use stor_api::objects::Class;
 
 use super::filter::{Filter, Rules};
 use super::{spelling, uuid};
@@ -36,7 +36,7 @@ impl Record for GroupRecord {
 #[derive(Debug)]
 pub(crate) struct Group {
     /// `None` for the default group.
-    pub(crate) class: Option<ClassDetails>,
+    pub(crate) class: Option<Class>,
     pub(crate) record: GroupRecord,
 }
 
@@ -76,10 +76,10 @@ impl Group {
 
     /// All groups, the default one first.
     pub(crate) async fn all(client: &Client) -> Result<Vec<Self>> {
-        let classes: Vec<ClassDetails> = client.api.list("/classes").await?;
+        let classes: Vec<Class> = client.api.list("/classes").await?;
         let classes = classes.into_iter().filter(|class| class.spec.name != DEFAULT_KEY);
         let mut records = client.records().await?;
-        let join = |class: Option<ClassDetails>| {
+        let join = |class: Option<Class>| {
             let key = class.as_ref().map_or(DEFAULT_KEY, |class| &class.spec.name);
             let record = records.remove(key).unwrap_or_default();
             Self { class, record }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::name;
-use stor_api::objects::{NodeDetails, NodeKind, NodeLeaving, NodeState};
+use stor_api::objects::{self, NodeKind, NodeLeaving, NodeState};
 
 use super::{flags, spelling, uuid};
 use crate::client::{Client, Record};
@@ -63,7 +63,7 @@ impl Interface {
 
 #[derive(Debug)]
 pub(crate) struct Node {
-    pub(crate) native: NodeDetails,
+    pub(crate) native: objects::Node,
     pub(crate) record: NodeRecord,
 }
 
@@ -82,9 +82,9 @@ impl Node {
     }
 
     pub(crate) async fn all(client: &Client) -> Result<Vec<Self>> {
-        let natives: Vec<NodeDetails> = client.api.list("/nodes").await?;
+        let natives: Vec<objects::Node> = client.api.list("/nodes").await?;
         let mut records = client.records().await?;
-        let join = |native: NodeDetails| Self {
+        let join = |native: objects::Node| Self {
             record: records.remove(&native.name).unwrap_or_default(),
             native,
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
-use stor_api::objects::{Attachment, AttachmentState, Replica, ReplicaState, VolumeDetails, VolumeState};
+use stor_api::objects::{Attachment, AttachmentState, Replica, ReplicaState, Volume, VolumeState};
 
 use super::definition::{Definition, ResourceRecord, drbd_definition, drbd_volume_definition, staying};
 use super::inventory::Inventory;
@@ -19,7 +19,7 @@ const HEALTHY_SCORE: u32 = 10_101;
 #[derive(Debug)]
 pub(crate) struct Resource<'a> {
     definition: &'a Definition,
-    volume: &'a VolumeDetails,
+    volume: &'a Volume,
     /// The node's Stor name.
     pub(crate) node: &'a str,
     pub(crate) replica: Option<&'a Replica>,
@@ -28,7 +28,7 @@ pub(crate) struct Resource<'a> {
 }
 
 /// Whether a node has the device open. Without a report from the node, an attached device counts as open.
-pub(crate) fn is_in_use(volume: &VolumeDetails, attachment: &Attachment) -> bool {
+pub(crate) fn is_in_use(volume: &Volume, attachment: &Attachment) -> bool {
     match attachment.state {
         AttachmentState::Attached | AttachmentState::Suspended => !volume.idle_on.contains(&attachment.node),
         _ => volume.open_on.contains(&attachment.node),

@@ -1,7 +1,7 @@
 //! Deletion of replicas and volumes. An idle device is removed first, and an open one blocks the deletion.
 
 use stor_api::calls;
-use stor_api::objects::{Replica, VolumeDetails, VolumeState};
+use stor_api::objects::{Replica, Volume, VolumeState};
 
 use super::DELETION_TIMEOUT;
 use super::placement::set_replica_count;
@@ -106,12 +106,12 @@ pub(crate) async fn delete_definition(client: &Client, definition: &Definition) 
 async fn wait(
     client: &Client,
     definition: &Definition,
-    is_done: impl Fn(&VolumeDetails) -> bool,
+    is_done: impl Fn(&Volume) -> bool,
 ) -> Result<Option<Entry>> {
     let id = definition.native.as_ref().map(|volume| &volume.id);
     let mut poll = Poll::new(DELETION_TIMEOUT);
     loop {
-        let found: Option<VolumeDetails> = client.find(&definition.path()).await?;
+        let found: Option<Volume> = client.find(&definition.path()).await?;
         let Some(volume) = found.filter(|volume| Some(&volume.id) == id && !is_done(volume)) else {
             return Ok(None);
         };
@@ -124,7 +124,7 @@ async fn wait(
 }
 
 /// Whether only offline nodes have yet to remove a deleted volume. Proxmox holds a lock during the request.
-async fn waits_for_offline_nodes(client: &Client, volume: &VolumeDetails) -> Result<bool> {
+async fn waits_for_offline_nodes(client: &Client, volume: &Volume) -> Result<bool> {
     if volume.state != VolumeState::Deleting {
         return Ok(false);
     }

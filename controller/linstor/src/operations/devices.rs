@@ -16,7 +16,7 @@ use stor_api::calls;
 use stor_api::name::TransportKind;
 use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY};
 use stor_api::objects::{
-    Attachment, AttachmentRole, AttachmentSpec, AttachmentState, VolumeChange, VolumeDetails, VolumeState,
+    Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Volume, VolumeChange, VolumeState,
 };
 
 use super::WORK_TIMEOUT;
@@ -31,7 +31,7 @@ use crate::model::node::Node;
 use crate::properties::{FILESYSTEM, Properties, TWO_PRIMARIES};
 use crate::reply::{Code, Entry, Error, Result};
 
-/// Time for the first report of a device's use. An older satellite never sends one.
+/// Time for the first report of a device's use.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The property with which linstor-csi marks its definitions.
@@ -136,7 +136,7 @@ async fn provide_fencing(
 
 /// Whether a request for a device in use can be the start of a live migration. A file system cannot have two
 /// primaries. linstor-csi allows them first, and repeats only a request that has failed.
-fn may_wait(volume: &VolumeDetails, properties: &Properties) -> bool {
+fn may_wait(volume: &Volume, properties: &Properties) -> bool {
     volume.attachments.iter().all(|one| one.shared)
         && properties.get(FILESYSTEM).is_none_or(String::is_empty)
         && !properties.contains_key(CSI_MARK)
@@ -230,7 +230,7 @@ async fn wait_until_online(client: &Client, node: &Node) -> Result<()> {
 async fn configure(
     client: &Client,
     definition: &Definition,
-    volume: &VolumeDetails,
+    volume: &Volume,
     properties: &Properties,
 ) -> Result<bool> {
     let filesystem = properties.get(FILESYSTEM).map_or("", String::as_str);

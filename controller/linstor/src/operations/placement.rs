@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 
 use stor_api::calls;
 use stor_api::objects::{
-    Pool, ReplicaCountChange, ReplicaSpec, ReplicaState, RestoreRequest, VolumeDetails, VolumeRequest,
-    VolumeState,
+    Pool, ReplicaCountChange, ReplicaSpec, ReplicaState, RestoreSpec, Volume, VolumeSpec, VolumeState,
 };
 
 use super::WORK_TIMEOUT;
@@ -69,27 +68,35 @@ impl Target {
 
     /// The native request for a new volume, without its size. Repeats no rule of the class, so that a later change
     /// of the class applies.
-    fn volume_request(&self, name: &str) -> VolumeRequest {
+    fn volume_request(&self, name: &str) -> VolumeSpec {
         let (rules, class) = (&self.rules, self.group.class_rules());
         let own =
             |rule: &Option<String>, of_class: &Option<String>| rule.clone().filter(|_| rule != of_class);
-        let mut request = VolumeRequest::default();
-        (request.name, request.class) = (name.to_owned(), self.group.class_name().map(str::to_owned));
-        request.replicas = Some(rules.replicas);
-        request.pool = own(&rules.pool, &class.pool);
-        request.spread = own(&rules.spread, &class.spread);
-        request.together = own(&rules.together, &class.together);
-        request.nodes = self.nodes.iter().flatten().cloned().collect();
-        request
+        VolumeSpec {
+            name: name.to_owned(),
+            class: self.group.class_name().map(str::to_owned),
+            replicas: Some(rules.replicas),
+            pool: own(&rules.pool, &class.pool),
+            spread: own(&rules.spread, &class.spread),
+            together: own(&rules.together, &class.together),
+            nodes: self.nodes.iter().flatten().cloned().collect(),
+            ..VolumeSpec::default()
+        }
     }
 
     /// Like [`Self::volume_request`], for a volume that is restored from a snapshot.
-    pub(crate) fn restore_request(&self, name: &str) -> RestoreRequest {
-        let (new, mut request) = (self.volume_request(name), RestoreRequest::default());
-        (request.name, request.class, request.replicas) = (new.name, new.class, new.replicas);
-        (request.pool, request.spread, request.together) = (new.pool, new.spread, new.together);
-        request.nodes = new.nodes;
-        request
+    pub(crate) fn restore_request(&self, name: &str) -> RestoreSpec {
+        let new = self.volume_request(name);
+        RestoreSpec {
+            name: new.name,
+            class: new.class,
+            replicas: new.replicas,
+            pool: new.pool,
+            spread: new.spread,
+            together: new.together,
+            nodes: new.nodes,
+            ..RestoreSpec::default()
+        }
     }
 }
 
@@ -110,7 +117,7 @@ async fn allowed_nodes(client: &Client, filter: &Filter) -> Result<Option<BTreeS
         nodes.extend(pools.into_iter().map(|pool| pool.node));
     }
     for name in avoided {
-        let other: Option<VolumeDetails> = client.find(&format!("/volumes/{}", stor_name(name)?)).await?;
+        let other: Option<Volume> = client.find(&format!("/volumes/{}", stor_name(name)?)).await?;
         for replica in other.iter().flat_map(|volume| &volume.replicas) {
             nodes.remove(&replica.node);
         }
@@ -198,7 +205,7 @@ async fn create_volume(client: &Client, definition: &Definition, target: &Target
 async fn add_replicas(
     client: &Client,
     definition: &Definition,
-    volume: &VolumeDetails,
+    volume: &Volume,
     target: &Target,
     missing: usize,
 ) -> Result<()> {
@@ -266,7 +273,11 @@ pub(crate) async fn set_replica_count(
     for _ in 0..MAX_ATTEMPTS {
         let volume = definition.reload_volume(client).await?;
         let replicas = u8::try_from(count(staying(&volume).len())).unwrap_or(u8::MAX);
-        let call = calls::set_replica_count(&definition.key, &ReplicaCountChange::new(replicas));
+        let change = ReplicaCountChange {
+            replicas,
+            min_in_sync: None,
+        };
+        let call = calls::set_replica_count(&definition.key, &change);
         // Without the condition, this could undo a concurrent change of the replicas.
         match client.api.send_if(volume.revision, call).await {
             Err(problem) if problem.code() == "changed" => {}
@@ -277,7 +288,7 @@ pub(crate) async fn set_replica_count(
 }
 
 /// Waits until the storage of every replica exists. As in LINSTOR, a resync continues afterwards.
-pub(crate) async fn wait_until_created(client: &Client, definition: &Definition) -> Result<VolumeDetails> {
+pub(crate) async fn wait_until_created(client: &Client, definition: &Definition) -> Result<Volume> {
     let mut poll = Poll::new(WORK_TIMEOUT);
     loop {
         let volume = definition.reload_volume(client).await?;

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use stor_api::calls;
-use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, ReplicaState, VolumeDetails};
+use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, ReplicaState, Volume};
 
 use crate::client::{Client, Poll};
 use crate::model::definition::{Definition, DefinitionRecord};
@@ -39,7 +39,7 @@ pub(crate) enum Fence {
 
 impl Fence {
     /// Returns why the offline node keeps its device, if it does.
-    fn objection(self, volume: &VolumeDetails, node: &String) -> Option<&'static str> {
+    fn objection(self, volume: &Volume, node: &String) -> Option<&'static str> {
         match self {
             Self::Always => None,
             _ if is_engine_gone(volume, node) => None,
@@ -61,7 +61,7 @@ impl Fence {
     }
 }
 
-fn is_engine_gone(volume: &VolumeDetails, node: &String) -> bool {
+fn is_engine_gone(volume: &Volume, node: &String) -> bool {
     volume.offline_unused.contains(node) && !volume.offline_running.contains(node)
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn release_dead_hosts(client: &Client, definition: &Definition)
         .map(drop)
 }
 
-pub(super) fn attachment_on<'a>(volume: &'a VolumeDetails, node: &str) -> Option<&'a Attachment> {
+pub(super) fn attachment_on<'a>(volume: &'a Volume, node: &str) -> Option<&'a Attachment> {
     volume
         .attachments
         .iter()
@@ -208,12 +208,7 @@ async fn detach(client: &Client, definition: &Definition, nodes: &[String]) -> R
 }
 
 /// Gives each of the nodes the attachment that it had `before`. Returns the first error, after trying all.
-async fn restore(
-    client: &Client,
-    definition: &Definition,
-    before: &VolumeDetails,
-    nodes: &[String],
-) -> Result<()> {
+async fn restore(client: &Client, definition: &Definition, before: &Volume, nodes: &[String]) -> Result<()> {
     let mut result = Ok(());
     for one in &before.attachments {
         if !nodes.contains(&one.node) || one.state == AttachmentState::Detaching {

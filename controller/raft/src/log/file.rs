@@ -15,7 +15,7 @@ use sqlx::{AssertSqlSafe, Connection, QueryBuilder, Row, Sqlite, SqliteConnectio
 
 use crate::applied_state::{decode_log_id, from_sql, to_sql};
 use crate::database::{self, DatabaseError, sqlite};
-use crate::type_config::{Body, Entry, LogId, Payload, Vote, log_id};
+use crate::type_config::{Body, Entry, LogId, Payload, StoredMembership, Vote, log_id};
 use crate::write_connection::WriteConnection;
 
 const TABLES: &str = "
@@ -268,6 +268,17 @@ pub(crate) async fn read(
     .fetch_all(conn)
     .await?;
     rows.iter().map(read_row).collect()
+}
+
+/// Reads the newest membership entry.
+pub(crate) async fn last_membership(
+    conn: &mut SqliteConnection,
+) -> Result<Option<StoredMembership>, sqlx::Error> {
+    let entries = read(conn, 0, u64::MAX, u64::MAX).await?;
+    Ok(entries.into_iter().rev().find_map(|entry| match entry.payload {
+        Payload::Membership(membership) => Some(StoredMembership::new(Some(entry.log_id), membership)),
+        Payload::Blank | Payload::Normal(_) => None,
+    }))
 }
 
 /// Appends entries durably. An existing entry with the same index is replaced. openraft truncates before it

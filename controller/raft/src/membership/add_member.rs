@@ -59,6 +59,14 @@ impl<A: Application> Node<A> {
         if known == Some(Role::Voter) {
             return Ok(());
         }
+        if let Err(too_old) = self
+            .inner
+            .channels
+            .check_release(&peer.peer_address, &peer.name)
+            .await
+        {
+            return rejected(too_old.to_string());
+        }
         if known.is_none() {
             self.reject_if_persistent(|members| quorum_loss_on_add(members, &peer))
                 .await?;

@@ -8,8 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use stor_host::lock;
+use stor_host::release::{self, TooOld};
 use stor_pki::{Connector, Role, Trust, TrustError};
 use stor_proto::peer::peer_client::PeerClient;
+use stor_proto::trust::LevelRequest;
+use stor_proto::trust::members_client::MembersClient;
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -17,6 +20,8 @@ use tonic::{Code, Status};
 /// A member that does not accept the connection within this time is considered unreachable. TCP and TLS
 /// take two round trips, and on a full link each of them can take about a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that a controller gets to name its release.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keepalive interval and timeout. Determines how quickly a connection to a machine that failed silently is
 /// detected as dead.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
@@ -71,6 +76,29 @@ impl Channels {
 
     /// Returns a client for `address` without waiting. The first RPC opens the connection.
     pub(crate) fn client(&self, address: &str) -> Result<PeerClient<Channel>, BadAddress> {
+        Ok(PeerClient::new(self.channel(address)?)
+            .max_decoding_message_size(MAX_RESPONSE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES))
+    }
+
+    /// Refuses the controller `name` at `address` if it reports a release that may not run beside this one.
+    /// Cancel-safe.
+    pub(crate) async fn check_release(&self, address: &str, name: &str) -> Result<(), TooOld> {
+        let level = async {
+            let mut client = MembersClient::new(self.channel(address).ok()?);
+            let reply = tokio::time::timeout(LEVEL_TIMEOUT, client.level(LevelRequest {})).await;
+            Some(reply.ok()?.ok()?.into_inner())
+        };
+        match level.await {
+            Some(level) if !release::is_supported(&level.version) => {
+                Err(TooOld::new(format!("controller {name}"), &level.version))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Like [`Self::client`], for any service.
+    pub(crate) fn channel(&self, address: &str) -> Result<Channel, BadAddress> {
         let mut cache = lock(&self.by_address);
         let channel = if let Some(channel) = cache.get(address) {
             channel.clone()
@@ -91,10 +119,7 @@ impl Channels {
             cache.insert(address.to_owned(), channel.clone());
             channel
         };
-        drop(cache);
-        Ok(PeerClient::new(channel)
-            .max_decoding_message_size(MAX_RESPONSE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES))
+        Ok(channel)
     }
 }
 

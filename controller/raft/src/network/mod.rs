@@ -32,7 +32,6 @@ use crate::peer::MemberRecord;
 use crate::snapshot::transfer;
 use crate::snapshot_file::SnapshotFile;
 use crate::type_config::{LogId, Snapshot, TypeConfig, Vote};
-use crate::wire::VoteCall;
 
 type RpcError = RPCError<TypeConfig>;
 
@@ -224,8 +223,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.call("vote", RPCTypes::Vote, &VoteCall::new(rpc), &option)
-            .await
+        self.call("vote", RPCTypes::Vote, &rpc, &option).await
     }
 
     async fn pre_vote(
@@ -233,8 +231,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.call("pre_vote", RPCTypes::Vote, &VoteCall::new(rpc), &option)
-            .await
+        self.call("pre_vote", RPCTypes::Vote, &rpc, &option).await
     }
 
     async fn full_snapshot(

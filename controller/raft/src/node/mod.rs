@@ -21,19 +21,20 @@ use stor_host::log_limit::SharedLogLimiter;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::startup::Files;
 use crate::directory::Directory;
-use crate::log::file;
 use crate::network::Network;
 use crate::network::address_book::AddressBook;
 use crate::network::channel::Channels;
 use crate::network::contacts::Contacts;
 use crate::node::leadership_check::LeadershipChecks;
-use crate::node::startup::{check_positions, open_catalogue, readers, start_log};
+use crate::node::startup::{readers, start_log};
 use crate::peer::MemberRecord;
 use crate::snapshot::{SnapshotStore, copy_database};
 use crate::state_machine::{StateMachine, Writer};
 use crate::type_config::TypeConfig;
 use crate::{Application, Leadership, OpenError, Options, PeerInfo};
+use openraft::Config;
 
 /// Timeout for each step of a shutdown that waits for running tasks or transactions. Also bounds the election
 /// in a single-member cluster.
@@ -114,26 +115,22 @@ impl<A: Application> std::fmt::Debug for Inner<A> {
 }
 
 impl<A: Application> Node<A> {
-    /// Opens the storage and starts Raft. Does not listen for peers; see [`Node::serve`].
-    ///
-    /// Not cancel-safe: a partly opened node leaves its tasks running. Always await it to completion.
-    pub async fn open(options: Options) -> Result<Self, OpenError> {
-        let config = options
-            .timing
-            .configuration(&options)
-            .map_err(OpenError::Timing)?;
-        let directory = Directory::open(&options.dir)?;
+    /// Starts Raft on the open files. Not cancel-safe.
+    pub(crate) async fn start(
+        options: Options,
+        config: Config,
+        directory: Directory,
+        mut files: Files,
+    ) -> Result<Self, OpenError> {
         let (guard, mut released) = mpsc::channel(1);
-        let (log, log_state) = file::open(&directory.log(), options.peer.id).await?;
-        let catalogue = directory.catalogue();
-        let (conn, applied) = open_catalogue::<A>(&catalogue).await?;
-        let snapshots = Arc::new(SnapshotStore::open(&directory.snapshots()).await?);
-        check_positions(&directory, &log_state, &applied, &snapshots).await?;
+        files.migrate::<A>(&directory).await?;
+        let (log, log_state, catalogue) = (files.log, files.log_state, directory.catalogue());
+        let snapshots = Arc::new(files.snapshots);
         let machine = StateMachine::<A>::new(
-            conn,
+            files.catalogue,
             catalogue.clone(),
             Arc::clone(&snapshots),
-            applied,
+            files.applied,
             guard.clone(),
         );
         let (applied_index, writer) = (machine.subscribe_applied(), machine.writer());

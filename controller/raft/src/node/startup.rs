@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use crate::applied_state::{self, Applied};
 use crate::database::{self, CATALOGUE, DatabaseError};
 use crate::directory::{Directory, ShutdownGuard};
-use crate::log::file::{LogFileError, LogState};
+use crate::log::file::{self, LogFileError, LogState};
 use crate::log::writer;
 use crate::log::{LogStore, Shared};
 use crate::snapshot::SnapshotStore;
@@ -104,6 +104,9 @@ pub enum OpenError {
         /// The underlying error.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+    /// The files of an older release cannot be converted.
+    #[error("cannot convert the catalogue of an older release: {0}")]
+    Conversion(Box<dyn std::error::Error + Send + Sync>),
     /// The heartbeat and election timing is invalid.
     #[error("invalid election timing: {0}")]
     Timing(#[source] openraft::ConfigError),
@@ -174,49 +177,63 @@ impl From<LogFileError> for OpenError {
     }
 }
 
-pub(crate) async fn open_catalogue<A: Application>(
-    path: &Path,
-) -> Result<(WriteConnection, Applied), OpenError> {
-    let mut conn = database::open(path, CATALOGUE).await?;
-    database::migrate(&mut conn, path, A::migrator()).await?;
-    applied_state::create(&mut conn)
-        .await
-        .map_err(database::sqlite(path))?;
-    let applied = applied_state::load(&mut conn)
-        .await
-        .map_err(database::sqlite(path))?;
-    Ok((conn, applied))
+/// The open files of a node.
+pub(crate) struct Files {
+    pub(crate) log: WriteConnection,
+    pub(crate) log_state: LogState,
+    pub(crate) catalogue: WriteConnection,
+    pub(crate) applied: Applied,
+    pub(crate) snapshots: SnapshotStore,
 }
 
-/// Checks that the log, the catalogue and the snapshot are consistent with each other. openraft would mistake
-/// a lost file for a fresh start.
-pub(crate) async fn check_positions(
-    directory: &Directory,
-    log: &LogState,
-    applied: &Applied,
-    snapshots: &SnapshotStore,
-) -> Result<(), OpenError> {
-    if log.vote.is_none() && log.last.is_none() && applied.last.is_some() {
-        return Err(OpenError::LogLost {
-            log: directory.log(),
-            catalogue: directory.catalogue(),
-        });
+impl Files {
+    /// Opens and checks the files of node `id`. The catalogue keeps its schema until [`Self::migrate`].
+    pub(crate) async fn open<A: Application>(directory: &Directory, id: u64) -> Result<Self, OpenError> {
+        let (log, log_state) = file::open(&directory.log(), id).await?;
+        let path = directory.catalogue();
+        let mut catalogue = database::open(&path, CATALOGUE).await?;
+        database::check_version(&mut catalogue, &path, A::migrator()).await?;
+        applied_state::create(&mut catalogue)
+            .await
+            .map_err(database::sqlite(&path))?;
+        let applied = applied_state::load(&mut catalogue)
+            .await
+            .map_err(database::sqlite(&path))?;
+        // openraft would mistake a lost log for a fresh start.
+        if log_state.vote.is_none() && log_state.last.is_none() && applied.last.is_some() {
+            return Err(OpenError::LogLost {
+                log: directory.log(),
+                catalogue: path,
+            });
+        }
+        Ok(Self {
+            log,
+            log_state,
+            catalogue,
+            applied,
+            snapshots: SnapshotStore::open(&directory.snapshots()).await?,
+        })
     }
-    let snapshot: Option<LogId> = snapshots
-        .current()
-        .await
-        .and_then(|snapshot| snapshot.meta.last_log_id);
-    let known = applied.last.max(snapshot);
-    if let Some(purged) = log.purged
-        && known < Some(purged)
-    {
-        return Err(OpenError::CatalogueBehind {
-            catalogue: directory.catalogue(),
-            applied: known.map_or(0, |id| id.index),
-            purged: purged.index,
-        });
+
+    /// Checks that the log continues from the catalogue or the snapshot, and migrates the catalogue.
+    pub(crate) async fn migrate<A: Application>(&mut self, directory: &Directory) -> Result<(), OpenError> {
+        let snapshot: Option<LogId> = self
+            .snapshots
+            .current()
+            .await
+            .and_then(|snapshot| snapshot.meta.last_log_id);
+        let known = self.applied.last.max(snapshot);
+        if let Some(purged) = self.log_state.purged
+            && known < Some(purged)
+        {
+            return Err(OpenError::CatalogueBehind {
+                catalogue: directory.catalogue(),
+                applied: known.map_or(0, |id| id.index),
+                purged: purged.index,
+            });
+        }
+        Ok(database::migrate(&mut self.catalogue, &directory.catalogue(), A::migrator()).await?)
     }
-    Ok(())
 }
 
 pub(crate) fn start_log(

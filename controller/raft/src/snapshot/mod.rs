@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use openraft::storage::RaftSnapshotBuilder;
+use sqlx::migrate::Migrator;
+use sqlx::sqlite::SqliteJournalMode;
 use sqlx::{Connection, SqliteConnection};
 use tokio::sync::Mutex;
 
@@ -143,6 +145,20 @@ pub(crate) async fn read_meta(path: &Path) -> Result<SnapshotMeta, DatabaseError
     let applied = applied_state::load(&mut conn).await.map_err(sqlite(path))?;
     conn.close().await.map_err(sqlite(path))?;
     Ok(applied.meta())
+}
+
+/// Opens a temporary copy of a catalogue for writing, and migrates it to the current schema.
+pub(crate) async fn open_migrated(
+    path: &Path,
+    migrator: &Migrator,
+) -> Result<SqliteConnection, DatabaseError> {
+    // Use no write-ahead log, so that the result is a single file.
+    let options = database::options(path).journal_mode(SqliteJournalMode::Delete);
+    let mut conn = SqliteConnection::connect_with(&options)
+        .await
+        .map_err(sqlite(path))?;
+    database::migrate(&mut conn, path, migrator).await?;
+    Ok(conn)
 }
 
 /// The builder of one snapshot, which captures the catalogue at the time of the build.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sqlx::Connection as _;
 use stor_proto::peer as proto;
 use stor_proto::peer::peer_client::PeerClient;
 use tokio::sync::mpsc;
@@ -17,7 +18,7 @@ use tonic::{Status, Streaming};
 
 use crate::database::{self, DatabaseError};
 use crate::directory::sync_directory;
-use crate::snapshot::{read_meta, remove_database_files};
+use crate::snapshot::{open_migrated, read_meta, remove_database_files};
 use crate::snapshot_file::SnapshotFile;
 use crate::type_config::{Snapshot, SnapshotMeta, Vote};
 use crate::wire;
@@ -248,22 +249,14 @@ async fn check(
     if found != *meta {
         return Err(ReceiveError::Malformed("the file does not match its metadata"));
     }
-    migrate(temp_path, migrator)
-        .await
-        .map_err(ReceiveError::Unusable)?;
+    let migrated = async {
+        let conn = open_migrated(temp_path, migrator).await?;
+        conn.close().await.map_err(database::sqlite(temp_path))
+    };
+    migrated.await.map_err(ReceiveError::Unusable)?;
     let dir = temp_path.parent().unwrap_or(temp_path);
     File::open(temp_path)
         .and_then(|file| file.sync_all())
         .and_then(|()| sync_directory(dir))
         .map_err(|source| failed(temp_path, source))
-}
-
-async fn migrate(temp_path: &Path, migrator: &sqlx::migrate::Migrator) -> Result<(), DatabaseError> {
-    use sqlx::{Connection, SqliteConnection};
-    let sqlite = || database::sqlite(temp_path);
-    // Use no write-ahead log, so that the result is a single file.
-    let options = database::options(temp_path).journal_mode(sqlx::sqlite::SqliteJournalMode::Delete);
-    let mut conn = SqliteConnection::connect_with(&options).await.map_err(sqlite())?;
-    database::migrate(&mut conn, temp_path, migrator).await?;
-    conn.close().await.map_err(sqlite())
 }

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use stor_catalogue::api_token::{self, ApiToken, Role};
 use stor_catalogue::command::By;
 use stor_catalogue::outcome::Object;
-use stor_catalogue::{login, source_network};
+use stor_catalogue::{login, revocation, source_network};
 use stor_cluster::cluster::{Cluster, ClusterError, Context, ReadView, now};
 
 use super::authenticate::{Caller, Principal, invalid_token, missing_token, unmapped_address};
@@ -44,18 +44,24 @@ pub(crate) enum TenantAccess {
 pub(crate) struct Requirement {
     pub(crate) min_role: Role,
     pub(crate) tenants: TenantAccess,
+    /// Whether the role `join` may run it.
+    pub(crate) joins: bool,
 }
 
 impl Requirement {
     /// Requires the given role or a higher one. Tenants are not allowed.
     pub(crate) fn role(min_role: Role) -> Self {
         let tenants = TenantAccess::NoTenants;
-        Self { min_role, tenants }
+        Self {
+            min_role,
+            tenants,
+            joins: false,
+        }
     }
 
-    /// The roles that the OpenAPI document lists: the minimum cluster role, and the tenant role if it is allowed.
+    /// The roles that the OpenAPI document lists: the minimum cluster role, and the special roles that are allowed.
     pub(crate) fn documented_roles(self) -> Vec<&'static str> {
-        let roles = [self.min_role, Role::Tenant].into_iter();
+        let roles = [self.min_role, Role::Tenant, Role::Join].into_iter();
         roles.filter(|role| self.is_met(*role)).map(Role::word).collect()
     }
 
@@ -92,10 +98,10 @@ impl Requirement {
     }
 
     pub(crate) fn is_met(self, role: Role) -> bool {
-        if role == Role::Tenant {
-            self.tenants == TenantAccess::OwnObjects
-        } else {
-            role >= self.min_role
+        match role {
+            Role::Join => self.joins,
+            Role::Tenant => self.tenants == TenantAccess::OwnObjects,
+            Role::Viewer | Role::Operator | Role::Admin => role >= self.min_role,
         }
     }
 }
@@ -107,6 +113,22 @@ pub(crate) struct Authorized {
     pub(crate) role: Role,
     /// If set, the caller can see only the objects of this tenant.
     pub(crate) tenant: Option<String>,
+}
+
+impl Authorized {
+    /// Refuses a caller with the role `join` the `deed`, unless it `is_part_of_join`.
+    pub(crate) fn limit_join(&self, is_part_of_join: bool, deed: &str) -> Result<(), Failure> {
+        if self.role != Role::Join || is_part_of_join {
+            return Ok(());
+        }
+        let title = format!(
+            "permission denied: {} can only add new machines, and cannot {deed}",
+            self.name
+        );
+        Err(Failure::new(StatusCode::FORBIDDEN, "forbidden", title)
+            .remedy("use an administrator's token: `storctl token create NAME --role admin --days 1`")
+            .denied_to(self.name.clone()))
+    }
 }
 
 /// Checks that a caller meets a requirement, using this controller's copy of the catalogue.
@@ -123,7 +145,7 @@ pub(crate) async fn admit(
             let mut view = token_view(cluster).await?;
             match api_token::token_by_id(view.rows(), id).await? {
                 Some(token) if token.is_expired(&now()) => return Err(invalid_token()),
-                Some(token) => grant(token)?,
+                Some(token) => grant(&mut view, token).await?,
                 None => {
                     let session = login::session(view.rows(), id)
                         .await?
@@ -134,9 +156,9 @@ pub(crate) async fn admit(
             }
         }
         Some(Principal::Address(address)) => {
-            let found =
-                source_network::token_for(token_view(cluster).await?.rows(), *address, &now()).await?;
-            grant(found.ok_or_else(|| unmapped_address(*address))?)?
+            let mut view = token_view(cluster).await?;
+            let found = source_network::token_for(view.rows(), *address, &now()).await?;
+            grant(&mut view, found.ok_or_else(|| unmapped_address(*address))?).await?
         }
     };
     requirement.check(Authorized { name, role, tenant })
@@ -153,7 +175,17 @@ async fn token_view(cluster: &Cluster) -> Result<ReadView, ClusterError> {
 }
 
 /// Returns the name, the role and the tenant of a caller that acts as `token`.
-fn grant(token: ApiToken) -> Result<(String, Role, Option<String>), Failure> {
+async fn grant(view: &mut ReadView, token: ApiToken) -> Result<(String, Role, Option<String>), Failure> {
+    if revocation::held_before(view.rows()).await? > Some(token.revision) {
+        // Clients retry this status, and then show only its title.
+        let title = "the catalogue was restored, and its tokens wait until most storage nodes have reported what was \
+            revoked since its backup; if those are lost, run `storctl controller resume-access` on a controller";
+        return Err(Failure::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "access-held",
+            title,
+        ));
+    }
     // A role that was added by a newer version is unknown here, so the token is rejected.
     let role = Role::from_word(&token.role).ok_or_else(invalid_token)?;
     // A tenant token without a tenant would see all objects.

@@ -5,8 +5,7 @@
 //! one denial and one summary of the suppressed ones for each [`REFILL_INTERVAL`]. Unauthenticated requests have
 //! a budget of their own, so that they cannot hide the denials of known callers.
 //!
-//! Recording is best effort. If there is no leader, or the leader runs an older version, the denial is written
-//! only to this controller's log.
+//! Recording is best effort. If there is no leader, the denial is written only to this controller's log.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;

@@ -49,7 +49,7 @@ impl Key {
             AnnotationKind::Volume => name::Kind::Volume,
             AnnotationKind::Class => name::Kind::Class,
             AnnotationKind::Node => name::Kind::Node,
-            // `name::Kind` is a released type and cannot get a variant for this.
+            // The name has the form of a class name, but the error must not mention a class.
             AnnotationKind::Cluster => {
                 return name::check(name::Kind::Class, &self.name).map_err(|_| {
                     Failure::invalid(format!(

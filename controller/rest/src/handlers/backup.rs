@@ -78,8 +78,8 @@ pub(crate) async fn download(
     }
 }
 
-/// Records a download, because the catalogue holds the secrets of all remotes. Without a leader, or with an older
-/// one, only this controller's log has it: a backup is needed most when the quorum is lost.
+/// Records a download, because the catalogue holds the secrets of all remotes. Without a leader, only this
+/// controller's log has it: a backup is needed most when the quorum is lost.
 async fn audit(proxy: &LeaderProxy, caller: &Caller, actor: &str) {
     let request = HttpRequest {
         method: Method::POST.to_string(),

@@ -3,18 +3,17 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Checksums, ClassChange, ClassDetails, ClassRequest, Limits, Locality, Page};
+use stor_api::objects::{Checksums, Class, ClassChange, ClassSpec, Limits, Locality, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::ceiling::SetCeiling;
 use stor_catalogue::class::{self, ChangeClass, DeleteClass, StoredClassSpec};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::{Action, Rejected};
-use stor_cluster::cluster::Context;
+use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::transport::check_transport;
-use stor_cluster::operations::volume_create::check_replicas;
+use stor_cluster::operations::volume_create::{check_replicas, default_replicas};
 use stor_cluster::operations::volume_format::check_sector_size;
 use stor_cluster::operations::{Draft, OperationError, class_timeouts, run};
-use stor_decisions::placement::DEFAULT_REPLICAS;
 use stor_decisions::status;
 use stor_input::duration::MAX_KEEP_DELETED;
 
@@ -24,23 +23,26 @@ use crate::response::{HandlerResult, change, created, finish, no_content, object
 
 /// List classes, sorted by name.
 #[utoipa::path(get, path = "/api/v1/classes", operation_id = "classes_list", tag = "classes", params(ListParams),
-    responses((status = 200, body = Page<ClassDetails>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<Class>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let rows = class::classes_page(view.rows(), &list.after, list.limit() + 1).await?;
+    let mut rows = class::classes_page(view.rows(), &list.after, list.limit() + 1).await?;
+    if let Some(tenant) = ctx.tenant() {
+        class::count_for(view.rows(), tenant, &mut rows).await?;
+    }
     Ok(page(
         rows.iter().map(status::class).collect(),
         &list,
-        |class: &ClassDetails| class.spec.name.clone(),
+        |class: &Class| class.spec.name.clone(),
     ))
 }
 
 /// Get a class.
 #[utoipa::path(get, path = "/api/v1/classes/{class}", operation_id = "classes_get", tag = "classes", params(("class" = String, Path)),
-    responses((status = 200, body = ClassDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Class), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -51,23 +53,32 @@ pub(super) async fn get(
 
 async fn show_class(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {
     let mut view = ctx.read_view().await?;
-    let row = class::class(view.rows(), name)
+    let mut row = class::class(view.rows(), name)
         .await?
         .ok_or_else(|| Failure::not_found(Kind::Class, name))?;
+    if let Some(tenant) = ctx.tenant() {
+        class::count_for(view.rows(), tenant, std::slice::from_mut(&mut row)).await?;
+    }
     Ok(object(status, row.revision, &status::class(&row)))
 }
 
 /// Create a class.
-#[utoipa::path(post, path = "/api/v1/classes", operation_id = "classes_create", tag = "classes", params(MutationOptions), request_body = ClassRequest,
-    responses((status = 201, body = ClassDetails), (status = 200, body = ClassDetails, description = "The class already exists"),
+#[utoipa::path(post, path = "/api/v1/classes", operation_id = "classes_create", tag = "classes", params(MutationOptions), request_body = ClassSpec,
+    responses((status = 201, body = Class), (status = 200, body = Class, description = "The class already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<ClassRequest>,
+    Body(mut spec): Body<ClassSpec>,
 ) -> HandlerResult {
     let name = spec.name.clone();
-    let spec = validate(spec)?;
+    let mut view = ctx.read_view().await?;
+    // A repeated request still matches its class after the cluster has grown.
+    if let (0, Some(existing)) = (spec.replicas, class::class(view.rows(), &name).await?) {
+        spec.replicas = existing.spec.replicas.clamp(2, 3);
+    }
+    let spec = validate(&mut view, spec).await?;
+    drop(view);
     let action = Action::CreateClass(spec);
     change(&ctx, options, action, format!("create class {name}"), |outcome| {
         show_class(&ctx, &name, created(&outcome))
@@ -75,7 +86,7 @@ pub(super) async fn create(
     .await
 }
 
-fn validate(spec: ClassRequest) -> Result<StoredClassSpec, OperationError> {
+async fn validate(view: &mut ReadView, spec: ClassSpec) -> Result<StoredClassSpec, OperationError> {
     name::check(name::Kind::Class, &spec.name).map_err(OperationError::invalid)?;
     if let Some(pool) = &spec.pool {
         name::check(name::Kind::Pool, pool).map_err(OperationError::invalid)?;
@@ -87,11 +98,6 @@ fn validate(spec: ClassRequest) -> Result<StoredClassSpec, OperationError> {
     if let Some(transport) = &spec.transport {
         check_transport(transport)?;
     }
-    let replicas = if spec.replicas == 0 {
-        DEFAULT_REPLICAS
-    } else {
-        check_replicas(spec.replicas)?
-    };
     if spec.keep_deleted_seconds > Some(MAX_KEEP_DELETED) {
         return Err(OperationError::invalid(format!(
             "keep_deleted_seconds must be at most {MAX_KEEP_DELETED}"
@@ -99,9 +105,9 @@ fn validate(spec: ClassRequest) -> Result<StoredClassSpec, OperationError> {
     }
     let mut tags = spec.tags;
     tags.sort();
-    Ok(StoredClassSpec {
+    let mut stored = StoredClassSpec {
         name: spec.name,
-        replicas,
+        replicas: spec.replicas,
         pool: spec.pool,
         tags,
         transport: spec.transport,
@@ -112,8 +118,13 @@ fn validate(spec: ClassRequest) -> Result<StoredClassSpec, OperationError> {
         checksums: spec.checksums.map(Checksums::is_on),
         timeouts: class_timeouts::check(spec.silence_timeout_ms, spec.request_timeout_ms)?,
         locality: spec.locality == Some(Locality::BestEffort),
-        keep_deleted: spec.keep_deleted_seconds.filter(|seconds| *seconds > 0),
-    })
+        keep_deleted: spec.keep_deleted_seconds,
+    };
+    stored.replicas = match stored.replicas {
+        0 => default_replicas(view, &stored).await?,
+        count => check_replicas(count)?,
+    };
+    Ok(stored)
 }
 
 /// Change a class.
@@ -122,7 +133,7 @@ fn validate(spec: ClassRequest) -> Result<StoredClassSpec, OperationError> {
 /// scrub interval, the timeouts and the locality apply to them immediately, and the transport when they are next
 /// attached.
 #[utoipa::path(patch, path = "/api/v1/classes/{class}", operation_id = "classes_set", tag = "classes", params(("class" = String, Path), MutationOptions),
-    request_body = ClassChange, responses((status = 200, body = ClassDetails), (status = "default", body = Problem)))]
+    request_body = ClassChange, responses((status = 200, body = Class), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -135,16 +146,7 @@ pub(super) async fn set(
         Box::pin(async move {
             let row = class::class(attempt.view().await?.rows(), name).await?;
             let row = row.ok_or_else(|| OperationError::NotFound(Object::new(Kind::Class, name)))?;
-            let mut changed = ClassRequest::from(update.apply_to(status::class(&row).spec.into()));
-            changed.sector_size = update.sector_size.or(row.spec.sector_size);
-            changed.checksums = update.checksums.or(row.spec.checksums.map(Checksums::from));
-            changed.silence_timeout_ms = update.silence_timeout_ms.unwrap_or(row.spec.timeouts.silence_ms);
-            changed.request_timeout_ms = update.request_timeout_ms.unwrap_or(row.spec.timeouts.request_ms);
-            changed.locality = update
-                .locality
-                .or(row.spec.locality.then_some(Locality::BestEffort));
-            changed.keep_deleted_seconds = update.keep_deleted_seconds.or(row.spec.keep_deleted);
-            let spec = validate(changed)?;
+            let spec = validate(attempt.view().await?, update.apply_to(status::class(&row).spec)).await?;
             let changes = spec.changes_from(&row.spec);
             // The command replaces all settings, so it must not overwrite a concurrent change.
             let action = Action::ChangeClass(ChangeClass {
@@ -167,7 +169,7 @@ pub(super) async fn set(
 /// Replace the I/O ceiling for each volume of a class. It applies to attached volumes immediately.
 #[utoipa::path(post, path = "/api/v1/classes/{class}/ceiling", operation_id = "classes_set_ceiling", tag = "classes",
     params(("class" = String, Path), MutationOptions), request_body = Limits,
-    responses((status = 200, body = ClassDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Class), (status = "default", body = Problem)))]
 pub(super) async fn set_ceiling(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,

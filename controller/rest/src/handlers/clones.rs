@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use stor_api::name;
-use stor_api::objects::{RestoreRequest, SnapshotDetails};
+use stor_api::objects::{RestoreSpec, Snapshot};
 use stor_api::problem::Problem;
 use stor_catalogue::mirror;
 use stor_catalogue::snapshot::{CloneSpec, CloneVolume, NewSnapshot};
@@ -28,19 +28,18 @@ use crate::response::{HandlerResult, finish, no_content};
 /// snapshot shows the progress. After a failure, it shows the error for one minute. A standby is cloned from
 /// its last complete snapshot.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/clone", operation_id = "volumes_clone", tag = "volumes",
-    params(("volume" = String, Path), MutationOptions), request_body = RestoreRequest,
-    responses((status = 202, body = SnapshotDetails, description = "The clone has finished when the new volume leaves the state creating"),
+    params(("volume" = String, Path), MutationOptions), request_body = RestoreSpec,
+    responses((status = 202, body = Snapshot, description = "The clone has finished when the new volume leaves the state creating"),
         (status = 204, description = "The clone already exists"), (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     PathParams(volume): PathParams<String>,
     Params(options): Params<MutationOptions>,
-    Body(request): Body<RestoreRequest>,
+    Body(spec): Body<RestoreSpec>,
 ) -> HandlerResult {
-    let properties = first_properties(&request.properties)?;
-    let (spec, nodes) = request.clone().into_parts();
+    let properties = first_properties(&spec.properties)?;
     // A clone is placed later, from the stored command alone.
-    if !nodes.is_empty() {
+    if !spec.nodes.is_empty() {
         return Err(Failure::invalid("a clone cannot be placed on given nodes")
             .remedy("omit `nodes`, or create a snapshot and restore it with `nodes`"));
     }
@@ -64,7 +63,7 @@ pub(super) async fn create(
                 .remedy("wait until `storctl mirror list` shows the state standby")
             })?;
         return Ok(
-            match restore(&ctx, &volume, &point.name, request, options.into()).await? {
+            match restore(&ctx, &volume, &point.name, spec, options.into()).await? {
                 Done::Planned(plan) => Json(plan).into_response(),
                 Done::Applied(_) => show_snapshot(&ctx, &volume, &point.name, StatusCode::ACCEPTED)
                     .await
@@ -91,7 +90,7 @@ pub(super) async fn create(
             replicas: wish.replicas,
             min_in_sync: wish.min_in_sync,
             size: spec.size_bytes.map(|_| wish.size),
-            class: wish.class,
+            class: spec.class,
             pool: wish.pool,
             tags: wish.tags,
             anti_affinity: wish.anti_affinity,

@@ -60,10 +60,11 @@ impl From<stor_oidc::Error> for Failure {
 #[utoipa::path(get, path = "/api/v1/login", operation_id = "login_methods", tag = "tokens",
     responses((status = 200, body = LoginMethods), (status = "default", body = Problem)))]
 pub(super) async fn methods(State(proxy): State<Arc<LeaderProxy>>, _: Params<NoParams>) -> HandlerResult {
-    let mut methods = LoginMethods::default();
-    methods.oidc = login::provider(proxy.cluster.local_read_view().await?.rows())
-        .await?
-        .is_some();
+    let methods = LoginMethods {
+        oidc: login::provider(proxy.cluster.local_read_view().await?.rows())
+            .await?
+            .is_some(),
+    };
     Ok(Json(methods).into_response())
 }
 
@@ -94,8 +95,10 @@ pub(super) async fn step(
     let (settings, revision) = oidc::settings(proxy.cluster.local_read_view().await?).await?;
     let provider = oidc::provider(&settings)?;
     let Some(response) = &request.response else {
-        let mut login = Login::default();
-        login.url = Some(provider.authorization_url(&attempt, &settings.scopes).await?);
+        let login = Login {
+            url: Some(provider.authorization_url(&attempt, &settings.scopes).await?),
+            ..Login::default()
+        };
         return Ok(Json(login).into_response());
     };
     let code = code_in(response, &attempt)?;

@@ -145,9 +145,10 @@ async fn switch(
         Switched::Planned(plan) => return Ok(Json(plan).into_response()),
         Switched::Volumes(names, warnings) => (names, warnings),
     };
-    let mut body = MirrorsSwitched::default();
-    body.warnings = warnings;
-    body.mirrors = summaries(ctx).await?;
+    let mut body = MirrorsSwitched {
+        warnings,
+        mirrors: summaries(ctx).await?,
+    };
     body.mirrors.retain(|one| names.contains(&one.name));
     Ok((StatusCode::ACCEPTED, Json(body)).into_response())
 }

@@ -4,6 +4,7 @@ mod annotation_value;
 mod annotations;
 mod attachments;
 pub(crate) mod backup;
+mod backup_trash;
 mod ca_rotation;
 mod claims;
 mod classes;
@@ -73,10 +74,10 @@ use crate::server::leader_proxy::LeaderProxy;
 /// Returns the routes that the leader handles, each with its minimum role and the access of tenants.
 pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
     Routes::new(document)
-        .route(endpoint!(nodes::list), Viewer, OwnObjects)
-        .route(endpoint!(nodes::create), Admin, NoTenants)
-        .route(endpoint!(nodes::get), Viewer, OwnObjects)
-        .route(endpoint!(nodes::set), Admin, NoTenants)
+        .route_for_joins(endpoint!(nodes::list), Viewer, OwnObjects)
+        .route_for_joins(endpoint!(nodes::create), Admin, NoTenants)
+        .route_for_joins(endpoint!(nodes::get), Viewer, OwnObjects)
+        .route_for_joins(endpoint!(nodes::set), Admin, NoTenants)
         .route(endpoint!(nodes::delete), Admin, OwnObjects)
         .route(endpoint!(nodes::disks), Viewer, NoTenants)
         .route(endpoint!(orphans::mounts), Viewer, NoTenants)
@@ -156,6 +157,7 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(remotes::create), Admin, NoTenants)
         .route(endpoint!(remotes::get), Viewer, OwnObjects)
         .route(endpoint!(remotes::set), Admin, NoTenants)
+        .route(endpoint!(remotes::hand_over), Admin, NoTenants)
         .route(endpoint!(remotes::delete), Admin, NoTenants)
         .route(endpoint!(volume_backups::list), Viewer, OwnObjects)
         .route(endpoint!(volume_backups::create), Operator, OwnObjects)
@@ -164,6 +166,9 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(volume_backups::verify), Operator, OwnObjects)
         .route(endpoint!(volume_backups::restore), Operator, OwnObjects)
         .route(endpoint!(volume_backups::restore_into), Operator, OwnObjects)
+        .route(endpoint!(backup_trash::list), Viewer, OwnObjects)
+        .route(endpoint!(backup_trash::undelete), Operator, OwnObjects)
+        .route(endpoint!(backup_trash::purge), Operator, OwnObjects)
         .route(endpoint!(volume_backups::jobs), Viewer, OwnObjects)
         .route(endpoint!(volume_backups::job), Viewer, OwnObjects)
         .route(endpoint!(volume_backups::cancel), Operator, OwnObjects)
@@ -178,6 +183,7 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(rollback::begin), Operator, OwnObjects)
         .route(endpoint!(rollback::undo), Operator, OwnObjects)
         .route(endpoint!(recovery::adopt), Admin, NoTenants)
+        .route(endpoint!(recovery::resume_access), Admin, NoTenants)
         .route(endpoint!(recovery::catalogue), Viewer, NoTenants)
         .route(endpoint!(attachments::list), Viewer, OwnObjects)
         .route(endpoint!(attachments::list_of), Viewer, OwnObjects)
@@ -206,7 +212,7 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(engines::rollout), Viewer, NoTenants)
         .route(endpoint!(engines::upgrade), Operator, NoTenants)
         .route(endpoint!(engines::rollback), Operator, NoTenants)
-        .route(endpoint!(controllers::list), Viewer, NoTenants)
+        .route_for_joins(endpoint!(controllers::list), Viewer, NoTenants)
         .route(endpoint!(controllers::get), Viewer, NoTenants)
         .route(endpoint!(controllers::delete), Admin, NoTenants)
         .route(endpoint!(controllers::transfer_leader), Operator, NoTenants)
@@ -214,8 +220,8 @@ pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {
         .route(endpoint!(ca_rotation::succeed), Admin, NoTenants)
         .route(endpoint!(ca_rotation::drop_former), Admin, NoTenants)
         .route(endpoint!(ca_rotation::renew_token), Viewer, OwnObjects)
-        .route(endpoint!(own_token::get), Viewer, OwnObjects)
-        .route(endpoint!(join_tokens::create), Admin, NoTenants)
+        .route_for_joins(endpoint!(own_token::get), Viewer, OwnObjects)
+        .route_for_joins(endpoint!(join_tokens::create), Admin, NoTenants)
         .route(endpoint!(tenants::list), Viewer, NoTenants)
         .route(endpoint!(tenants::create), Admin, NoTenants)
         .route(endpoint!(tenants::get), Viewer, OwnObjects)

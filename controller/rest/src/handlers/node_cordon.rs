@@ -1,7 +1,7 @@
 //! Handlers for cordoning a node.
 
 use axum::http::StatusCode;
-use stor_api::objects::NodeDetails;
+use stor_api::objects::Node;
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::node::CordonNode;
@@ -15,7 +15,7 @@ use crate::response::{HandlerResult, change};
 /// No new replica is placed on the node. Its replicas stay, and it can still attach volumes.
 #[utoipa::path(post, path = "/api/v1/nodes/{node}/cordon", operation_id = "nodes_cordon", tag = "nodes",
     params(("node" = String, Path), MutationOptions),
-    responses((status = 200, body = NodeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Node), (status = "default", body = Problem)))]
 pub(super) async fn cordon(request: ObjectChange) -> HandlerResult {
     set_cordoned(&request, true).await
 }
@@ -23,7 +23,7 @@ pub(super) async fn cordon(request: ObjectChange) -> HandlerResult {
 /// Uncordon a node. A drain of the node is not cancelled.
 #[utoipa::path(post, path = "/api/v1/nodes/{node}/uncordon", operation_id = "nodes_uncordon", tag = "nodes",
     params(("node" = String, Path), MutationOptions),
-    responses((status = 200, body = NodeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Node), (status = "default", body = Problem)))]
 pub(super) async fn uncordon(request: ObjectChange) -> HandlerResult {
     set_cordoned(&request, false).await
 }

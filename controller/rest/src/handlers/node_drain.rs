@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::NodeDetails;
+use stor_api::objects::Node;
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::node::{EvacuateNode, EvacuationMode};
@@ -19,7 +19,7 @@ use crate::response::{HandlerResult, finish};
 /// is in sync. With `dry_run`, returns the remaining steps, also for a drain that is already in progress.
 #[utoipa::path(post, path = "/api/v1/nodes/{node}/drain", operation_id = "nodes_drain", tag = "nodes",
     params(("node" = String, Path), MutationOptions),
-    responses((status = 202, body = NodeDetails, description = "The drain has finished when no replica and no target is listed for the node"),
+    responses((status = 202, body = Node, description = "The drain has finished when no replica and no target is listed for the node"),
         (status = "default", body = Problem)))]
 pub(super) async fn drain(
     Extension(ctx): Extension<Context>,
@@ -35,7 +35,7 @@ pub(super) async fn drain(
 /// are no longer needed.
 #[utoipa::path(post, path = "/api/v1/nodes/{node}/lost", operation_id = "nodes_lost", tag = "nodes",
     params(("node" = String, Path), MutationOptions),
-    responses((status = 202, body = NodeDetails), (status = "default", body = Problem)))]
+    responses((status = 202, body = Node), (status = "default", body = Problem)))]
 pub(super) async fn lost(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -58,7 +58,7 @@ async fn evacuate(
 /// progress are completed.
 #[utoipa::path(post, path = "/api/v1/nodes/{node}/undrain", operation_id = "nodes_undrain", tag = "nodes",
     params(("node" = String, Path), MutationOptions),
-    responses((status = 200, body = NodeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Node), (status = "default", body = Problem)))]
 pub(super) async fn undrain(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,

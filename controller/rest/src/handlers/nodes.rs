@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{DiskDetails, NodeDetails, NodeKind, NodeSpec, NodeUpdate, Page};
+use stor_api::objects::{CANDIDATE_PROPERTY, Disk, Node, NodeChange, NodeKind, NodeSpec, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::node::{self, ChangeNode, DeleteNode, StoredNodeSpec};
@@ -13,13 +13,14 @@ use stor_catalogue::outcome::Kind;
 use stor_cluster::cluster::Context;
 use stor_decisions::status;
 
+use crate::auth::authorize::Authorized;
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, created, no_content, object, page, paginate};
 
 /// List nodes, sorted by name.
 #[utoipa::path(get, path = "/api/v1/nodes", operation_id = "nodes_list", tag = "nodes", params(ListParams),
-    responses((status = 200, body = Page<NodeDetails>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<Node>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -30,21 +31,21 @@ pub(super) async fn list(
         rows.retain(|row| view.may_see(row.tenant.as_ref()));
         let nodes = rows
             .iter()
-            .map(|row| status::node_details(row, &view.observations))
+            .map(|row| status::node(row, &view.observations))
             .collect();
-        return Ok(paginate(nodes, &list, |node: &NodeDetails| node.name.clone()));
+        return Ok(paginate(nodes, &list, |node: &Node| node.name.clone()));
     }
     let rows = node::nodes_page(view.rows(), &list.after, list.limit() + 1).await?;
     let nodes = rows
         .iter()
-        .map(|row| status::node_details(row, &view.observations))
+        .map(|row| status::node(row, &view.observations))
         .collect();
-    Ok(page(nodes, &list, |node: &NodeDetails| node.name.clone()))
+    Ok(page(nodes, &list, |node: &Node| node.name.clone()))
 }
 
 /// Get a node.
 #[utoipa::path(get, path = "/api/v1/nodes/{node}", operation_id = "nodes_get", tag = "nodes", params(("node" = String, Path)),
-    responses((status = 200, body = NodeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Node), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -62,19 +63,25 @@ pub(super) async fn show_node(ctx: &Context, name: &str, status: StatusCode) -> 
     Ok(object(
         status,
         row.revision,
-        &status::node_details(&row, &view.observations),
+        &status::node(&row, &view.observations),
     ))
 }
 
 /// Register a node.
 #[utoipa::path(post, path = "/api/v1/nodes", operation_id = "nodes_create", tag = "nodes", params(MutationOptions), request_body = NodeSpec,
-    responses((status = 201, body = NodeDetails), (status = 200, body = NodeDetails, description = "The node is already registered"),
+    responses((status = 201, body = Node), (status = 200, body = Node, description = "The node is already registered"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
+    Extension(caller): Extension<Authorized>,
     Params(options): Params<MutationOptions>,
     Body(spec): Body<NodeSpec>,
 ) -> HandlerResult {
+    let is_plain = spec.tenant.is_none() && spec.properties.is_empty();
+    caller.limit_join(is_plain, "give a node a tenant or properties")?;
+    let has_prefix =
+        stor_catalogue::tenant::has_foreign_prefix(ctx.read_view().await?.rows(), "", &spec.name).await?;
+    caller.limit_join(!has_prefix, "give a node the prefix of a tenant")?;
     name::check(name::Kind::Node, &spec.name).map_err(Failure::invalid)?;
     let properties = node_properties(&spec.properties)?;
     let node_spec = StoredNodeSpec {
@@ -114,14 +121,18 @@ fn node_properties(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, 
 
 /// Change a node's address or properties.
 #[utoipa::path(patch, path = "/api/v1/nodes/{node}", operation_id = "nodes_set", tag = "nodes", params(("node" = String, Path), MutationOptions),
-    request_body = NodeUpdate, responses((status = 200, body = NodeDetails), (status = "default", body = Problem)))]
+    request_body = NodeChange, responses((status = 200, body = Node), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
     Params(options): Params<MutationOptions>,
+    Extension(caller): Extension<Authorized>,
     IfMatch(expect): IfMatch,
-    Body(update): Body<NodeUpdate>,
+    Body(update): Body<NodeChange>,
 ) -> HandlerResult {
+    let is_candidacy =
+        update.address.is_none() && update.properties.keys().all(|key| key == CANDIDATE_PROPERTY);
+    caller.limit_join(is_candidacy, "change a node")?;
     let properties = node_properties(&update.properties)?;
     let address = update.address.as_deref().map(node_host).transpose()?;
     let count = properties.len();
@@ -177,7 +188,7 @@ pub(super) async fn delete(
 
 /// List the block devices of the online nodes.
 #[utoipa::path(get, path = "/api/v1/disks", operation_id = "nodes_disks", tag = "nodes", params(ListParams),
-    responses((status = 200, body = Page<DiskDetails>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<Disk>), (status = "default", body = Problem)))]
 pub(super) async fn disks(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -195,7 +206,7 @@ pub(super) async fn disks(
         observed: &view.observations,
     };
     let disks = owners.disks(list.node.as_deref());
-    Ok(paginate(disks, &list, |disk: &DiskDetails| {
+    Ok(paginate(disks, &list, |disk: &Disk| {
         format!("{} {}", disk.node, disk.path)
     }))
 }

@@ -71,6 +71,8 @@ fn normalize(settings: &mut OidcSettings) -> Result<(), &'static str> {
         .any(|one| one.group.is_empty() || (one.role == TokenRole::Tenant) != one.tenant.is_some())
     {
         Err("each mapping needs a group, and has a tenant only with the role tenant")
+    } else if settings.mappings.iter().any(|one| one.role == TokenRole::Join) {
+        Err("the role join is only for tokens")
     } else {
         Ok(())
     }
@@ -93,8 +95,9 @@ pub(super) async fn get(Extension(ctx): Extension<Context>, _: Params<NoParams>)
 #[utoipa::path(get, path = "/api/v1/oidc/client", operation_id = "oidc_client", tag = "tokens",
     responses((status = 200, body = OidcClient), (status = "default", body = Problem)))]
 pub(super) async fn client(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
-    let mut client = OidcClient::default();
-    client.has_secret = settings(ctx.read_view().await?).await?.0.client_secret.is_some();
+    let client = OidcClient {
+        has_secret: settings(ctx.read_view().await?).await?.0.client_secret.is_some(),
+    };
     Ok(Json(client).into_response())
 }
 

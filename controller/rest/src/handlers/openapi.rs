@@ -4,7 +4,7 @@
 use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
 use stor_api::name::MAX_NAME;
-use stor_api::objects::PlanDetails;
+use stor_api::objects::Plan;
 use stor_api::problem::CONTENT_TYPE;
 use utoipa::OpenApi;
 
@@ -34,7 +34,7 @@ const NAME_FIELDS: [&str; 12] = [
 
 #[derive(OpenApi)]
 #[openapi(
-    components(schemas(PlanDetails)),
+    components(schemas(Plan)),
     info(
         title = "Stor",
         description = "Replicated block storage. Sizes are in bytes, and times are RFC 3339 in UTC. Create requests \
@@ -58,7 +58,6 @@ pub(crate) fn generated() -> (utoipa::openapi::OpenApi, Vec<Operation>) {
 pub fn openapi() -> Value {
     let (document, operations) = generated();
     let mut document = json!(document);
-    flatten(&mut document);
     for operation in values(document.get_mut("paths")).flat_map(|path| values(Some(path))) {
         let id = operation.get("operationId").and_then(Value::as_str);
         // Backups of the catalogue have a volume name that no volume can have.
@@ -86,46 +85,6 @@ pub fn openapi() -> Value {
         complete_request_schemas(components);
     }
     document
-}
-
-/// Merges the inline parts of each `allOf` into one object, at any depth.
-///
-/// utoipa writes one part for each flattened struct. That is valid, but some generators silently drop the fields of
-/// a nested `allOf`.
-fn flatten(schema: &mut Value) {
-    if let Value::Array(items) = schema {
-        items.iter_mut().for_each(flatten);
-    }
-    let Value::Object(schema) = schema else { return };
-    schema.values_mut().for_each(flatten);
-    let Some(Value::Array(parts)) = schema.remove("allOf") else {
-        return;
-    };
-    let (mut references, inline): (Vec<_>, _) =
-        parts.into_iter().partition(|part| part.get("$ref").is_some());
-    if references.is_empty() {
-        merge(schema, inline);
-    } else {
-        let mut own = Map::new();
-        merge(&mut own, inline);
-        references.push(Value::Object(own));
-        schema.insert("allOf".to_owned(), Value::Array(references));
-    }
-}
-
-/// Adds the keywords of `parts` to a schema. Fields and lists are united. Of two descriptions, the first stays.
-fn merge(schema: &mut Map<String, Value>, parts: Vec<Value>) {
-    for part in parts {
-        let Value::Object(part) = part else { continue };
-        for (keyword, value) in part {
-            match (schema.get_mut(&keyword), value) {
-                (Some(Value::Object(known)), Value::Object(fields)) => known.extend(fields),
-                (Some(Value::Array(known)), Value::Array(items)) => known.extend(items),
-                (Some(_), _) => {}
-                (None, value) => drop(schema.insert(keyword, value)),
-            }
-        }
-    }
 }
 
 /// Gives each response a description, and the error response its content type.

@@ -1,6 +1,6 @@
 //! The disks that a request names for a pool. Each must be free, confirmed for wiping, or already the pool's.
 
-use stor_api::objects::{DiskDetails, PoolSpec};
+use stor_api::objects::{self, PoolSpec};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::pool::{self, Device, DiskIdentity, Pool, WipeConfirmation};
 use stor_catalogue::{cluster, node};
@@ -20,7 +20,7 @@ pub(super) struct Selected {
     /// The name in the request.
     path: String,
     report: Disk,
-    shown: DiskDetails,
+    shown: objects::Disk,
     /// It holds the pool of the request, and no other.
     pub(super) is_own: bool,
 }

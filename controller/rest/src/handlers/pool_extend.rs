@@ -3,15 +3,14 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::maintenance::PoolExtension;
-use stor_api::objects::{PoolDetails, PoolSpec};
+use stor_api::objects::{Pool, PoolSpec};
 use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::Action;
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::pool::{self, ExtendPool, ExtensionSpec, Pool};
+use stor_catalogue::pool::{self, ExtendPool, ExtensionSpec};
 use stor_cluster::cluster::Context;
 use stor_decisions::observed::Observations;
-use stor_proto::Features;
 use stor_proto::satellite::PoolStatus;
 
 use super::pool_disks;
@@ -25,7 +24,7 @@ use crate::response::{HandlerResult, change};
 /// The metadata grows with the data. A pool cannot shrink again. The request also works while the pool is full.
 #[utoipa::path(post, path = "/api/v1/pools/{pool}/nodes/{node}/extend", operation_id = "pools_extend", tag = "pools",
     params(("pool" = String, Path), ("node" = String, Path), MutationOptions), request_body = PoolExtension,
-    responses((status = 202, body = PoolDetails, description = "The extension has ended when the pool's `extension` is no longer running"),
+    responses((status = 202, body = Pool, description = "The extension has ended when the pool's `extension` is no longer running"),
         (status = "default", body = Problem)))]
 pub(super) async fn extend(
     Extension(ctx): Extension<Context>,
@@ -87,16 +86,12 @@ pub(super) async fn extend(
 }
 
 /// Returns the report of a pool that its node can extend now.
-fn open_pool(row: &Pool, observed: &Observations) -> Result<PoolStatus, Failure> {
+fn open_pool(row: &pool::Pool, observed: &Observations) -> Result<PoolStatus, Failure> {
     let (name, node) = (&row.spec.name, &row.spec.node);
     let Some(report) = observed.node(node) else {
         let title = format!("node {node} is not connected");
         return Err(Failure::conflict("offline", title).remedy("start its satellite"));
     };
-    if !report.features.contains(Features::POOL_DISKS) {
-        let title = format!("the satellite of node {node} is too old to extend a pool");
-        return Err(Failure::conflict("state", title).remedy("upgrade the satellite"));
-    }
     let pool = report.pool(row).filter(|pool| pool.capacity_bytes > 0);
     pool.cloned().ok_or_else(|| {
         Failure::conflict("state", format!("node {node} has not opened pool {name}")).remedy(format!(

@@ -3,10 +3,10 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::maintenance::PoolReplacement;
-use stor_api::objects::{PoolDetails, PoolSpec};
+use stor_api::objects::{Pool, PoolSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::pool::{self, Pool, PoolKind, StoredPoolSpec};
+use stor_catalogue::pool::{self, PoolKind, StoredPoolSpec};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::pool_replace::{self, require_failed};
 
@@ -22,7 +22,7 @@ use crate::response::{HandlerResult, finish};
 /// set, the request is rejected if the pool holds the last good replica of a volume or snapshot.
 #[utoipa::path(post, path = "/api/v1/pools/{pool}/nodes/{node}/replace", operation_id = "pools_replace", tag = "pools",
     params(("pool" = String, Path), ("node" = String, Path), MutationOptions), request_body = PoolReplacement,
-    responses((status = 202, body = PoolDetails, description = "The replacement has finished when the pool is ready and its volumes are healthy"),
+    responses((status = 202, body = Pool, description = "The replacement has finished when the pool is ready and its volumes are healthy"),
         (status = "default", body = Problem)))]
 pub(super) async fn replace(
     Extension(ctx): Extension<Context>,
@@ -49,7 +49,7 @@ pub(super) async fn replace(
 }
 
 /// Builds the spec of the pool with its new storage. A file pool keeps its directory by default.
-fn spec(row: &Pool, mut storage: PoolReplacement) -> Result<PoolSpec, Failure> {
+fn spec(row: &pool::Pool, mut storage: PoolReplacement) -> Result<PoolSpec, Failure> {
     let StoredPoolSpec { name, node, .. } = &row.spec;
     if storage.dir.is_empty() && storage.lvm_thin.is_empty() {
         if !storage.devices.is_empty() {

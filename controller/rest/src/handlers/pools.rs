@@ -3,13 +3,14 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{ExtensionStatus, Page, PoolChange, PoolDetails, PoolSpec};
+use stor_api::objects::{ExtensionStatus, Page, Pool, PoolChange, PoolSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::node::{self, Node};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::pool::{self, ChangePool, ClearPoolErrors, DeletePool, Pool, PoolKind, StoredPoolSpec};
+use stor_catalogue::pool::{self, ChangePool, ClearPoolErrors, DeletePool, PoolKind, StoredPoolSpec};
 use stor_cluster::cluster::{Context, ReadView};
+use stor_cluster::operations::expendable::empty_pool;
 use stor_cluster::operations::io;
 use stor_decisions::status;
 
@@ -26,7 +27,7 @@ const MAX_OVERPROVISION: f64 = 1_000.0;
 
 /// List pools, sorted by name and node.
 #[utoipa::path(get, path = "/api/v1/pools", operation_id = "pools_list", tag = "pools", params(ListParams),
-    responses((status = 200, body = Page<PoolDetails>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<Pool>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -36,7 +37,7 @@ pub(super) async fn list(
     let allowed = allowed_pools(&mut view).await?;
     rows.retain(|row| allowed.is_empty() || allowed.contains(&row.spec.name));
     let nodes = node::nodes(view.rows()).await?;
-    let mut pools: Vec<PoolDetails> = rows
+    let mut pools: Vec<Pool> = rows
         .iter()
         .filter(|row| list.node.as_ref().is_none_or(|node| *node == row.spec.node))
         .map(|row| to_api(&ctx, row, &nodes, &view))
@@ -47,9 +48,8 @@ pub(super) async fn list(
 
 /// Builds the API object for a pool. Tenants see neither its backing storage nor its provisioned bytes,
 /// replica count, growth and errors.
-fn to_api(ctx: &Context, row: &Pool, nodes: &[Node], view: &ReadView) -> PoolDetails {
-    let mut details = PoolDetails::from(status::pool(row, &view.observations));
-    let pool = &mut details.pool;
+fn to_api(ctx: &Context, row: &pool::Pool, nodes: &[Node], view: &ReadView) -> Pool {
+    let mut pool = status::pool(row, &view.observations);
     if let Some(node) = nodes.iter().find(|node| node.name == pool.node) {
         pool.node_properties.clone_from(&node.properties);
         // The CSI driver reports this as capacity.
@@ -62,25 +62,24 @@ fn to_api(ctx: &Context, row: &Pool, nodes: &[Node], view: &ReadView) -> PoolDet
         pool.devices.clear();
         (pool.promised_bytes, pool.replicas) = (0, 0);
     } else {
-        details.full_in_seconds = io::full_in_seconds(ctx, pool);
+        pool.full_in_seconds = io::full_in_seconds(ctx, &pool);
         #[expect(clippy::disallowed_fields, reason = "the count is only shown")]
         let errors = row.errors.errors;
-        (details.checksum_errors, details.checksum_repairs) = (errors, row.errors.repairs);
-        details.last_checksum_error = row.errors.last.as_ref().map(ToString::to_string);
-        details.id = row.identity.as_ref().map(|identity| identity.id.to_string());
+        (pool.checksum_errors, pool.checksum_repairs) = (errors, row.errors.repairs);
+        pool.last_checksum_error = row.errors.last.as_ref().map(ToString::to_string);
+        pool.id = row.identity.as_ref().map(|identity| identity.id.to_string());
         let report = view
             .observations
             .node(&row.spec.node)
             .and_then(|node| node.pool(row));
-        details.disks = report.map(|report| report.disks.clone()).unwrap_or_default();
-        details.extension = row.extension.as_ref().map(|extension| {
-            let mut status = ExtensionStatus::default();
-            (status.revision, status.running) = (extension.revision, extension.is_running());
-            status.error = extension.result.clone().and_then(Result::err);
-            status
+        pool.disks = report.map(|report| report.disks.clone()).unwrap_or_default();
+        pool.extension = row.extension.as_ref().map(|extension| ExtensionStatus {
+            revision: extension.revision,
+            running: extension.is_running(),
+            error: extension.result.clone().and_then(Result::err),
         });
     }
-    details
+    pool
 }
 
 /// Returns the names of the pools that the caller may use. An empty list means all pools.
@@ -91,14 +90,14 @@ async fn allowed_pools(view: &mut ReadView) -> Result<Vec<String>, Failure> {
     }
 }
 
-fn key(pool: &PoolDetails) -> String {
+fn key(pool: &Pool) -> String {
     format!("{} {}", pool.name, pool.node)
 }
 
 /// Get a pool on one node.
 #[utoipa::path(get, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_get", tag = "pools",
     params(("pool" = String, Path), ("node" = String, Path)),
-    responses((status = 200, body = PoolDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Pool), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams((name, node)): PathParams<(String, String)>,
@@ -124,7 +123,7 @@ pub(super) async fn show_pool(ctx: &Context, name: &str, node: &str, status: Sta
 
 /// Create a pool on a node.
 #[utoipa::path(post, path = "/api/v1/pools", operation_id = "pools_create", tag = "pools", params(MutationOptions), request_body = PoolSpec,
-    responses((status = 201, body = PoolDetails), (status = 200, body = PoolDetails, description = "The pool already exists"),
+    responses((status = 201, body = Pool), (status = 200, body = Pool, description = "The pool already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
@@ -179,7 +178,7 @@ fn thousandths(limit: f64) -> Result<u64, Failure> {
 /// Change the tags or the over-provisioning limit of a pool on a node.
 #[utoipa::path(patch, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_set", tag = "pools",
     params(("pool" = String, Path), ("node" = String, Path), MutationOptions), request_body = PoolChange,
-    responses((status = 200, body = PoolDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Pool), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
     PathParams((name, node)): PathParams<(String, String)>,
@@ -210,7 +209,7 @@ pub(super) async fn set(
 /// Reset the checksum errors of a pool on a node. This clears their health check.
 #[utoipa::path(delete, path = "/api/v1/pools/{pool}/nodes/{node}/errors", operation_id = "pools_clear_errors", tag = "pools",
     params(("pool" = String, Path), ("node" = String, Path), MutationOptions),
-    responses((status = 200, body = PoolDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Pool), (status = "default", body = Problem)))]
 pub(super) async fn clear_errors(
     Extension(ctx): Extension<Context>,
     PathParams((name, node)): PathParams<(String, String)>,
@@ -279,18 +278,15 @@ pub(super) async fn delete(
     let pool_error = report
         .map(|report| report.error.clone())
         .filter(|error| !error.is_empty());
-    change(
-        &ctx,
-        options,
-        Action::DeletePool(DeletePool {
-            name,
-            node,
-            expect,
-            force: options.force,
-            unusable_reason: pool_error,
-        }),
-        step,
-        |_| async { Ok(no_content()) },
-    )
-    .await
+    let action = Action::DeletePool(DeletePool {
+        name: name.clone(),
+        node: node.clone(),
+        expect,
+        force: options.force,
+        unusable_reason: pool_error,
+    });
+    if !options.dry_run {
+        empty_pool(&ctx, (&node, &name), &action).await?;
+    }
+    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
 }

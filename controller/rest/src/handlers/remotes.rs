@@ -2,16 +2,15 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{Page, Remote, RemoteChange, RemoteSpec};
+use stor_api::objects::{HandOver, Page, Remote, RemoteChange, RemoteSpec};
 use stor_api::problem::Problem;
-use stor_catalogue::Action;
 use stor_catalogue::remote::DeleteRemote;
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::{Done, remote};
+use stor_cluster::operations::{Done, backup_deletion, backup_owners, remote};
 use stor_decisions::status;
 
 use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
-use crate::response::{HandlerResult, change, created, dry_run, no_content, object, paginate};
+use crate::response::{HandlerResult, created, dry_run, finish, no_content, object, paginate};
 
 /// List remotes, sorted by name.
 #[utoipa::path(get, path = "/api/v1/remotes", operation_id = "remotes_list", tag = "remotes", params(ListParams),
@@ -80,7 +79,21 @@ pub(super) async fn set(
     }
 }
 
-/// Remove a remote from the cluster. Its backups are kept.
+/// Grant a remote to a tenant, with the backups that another tenant of its name has made.
+#[utoipa::path(post, path = "/api/v1/remotes/{remote}/hand-over", operation_id = "remotes_hand_over", tag = "remotes",
+    params(("remote" = String, Path), MutationOptions), request_body = HandOver,
+    responses((status = 200, body = Remote), (status = "default", body = Problem)))]
+pub(super) async fn hand_over(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    Body(request): Body<HandOver>,
+) -> HandlerResult {
+    let done = backup_owners::hand_over(&ctx, &name, &request, options.into()).await?;
+    finish(done, |_| show(&ctx, &name, StatusCode::OK, None)).await
+}
+
+/// Remove a remote from the cluster. Its backups are kept, except those in the trash.
 #[utoipa::path(delete, path = "/api/v1/remotes/{remote}", operation_id = "remotes_delete", tag = "remotes",
     params(("remote" = String, Path), MutationOptions), responses((status = 204), (status = "default", body = Problem)))]
 pub(super) async fn delete(
@@ -90,13 +103,6 @@ pub(super) async fn delete(
     IfMatch(expect): IfMatch,
 ) -> HandlerResult {
     remote::require(&mut ctx.read_view().await?, &name).await?;
-    let step = format!("delete remote {name} and keep its backups");
-    change(
-        &ctx,
-        options,
-        Action::DeleteRemote(DeleteRemote { name, expect }),
-        step,
-        |_| async { Ok(no_content()) },
-    )
-    .await
+    let done = backup_deletion::delete_remote(&ctx, DeleteRemote { name, expect }, options.into()).await?;
+    finish(done, |_| async { Ok(no_content()) }).await
 }

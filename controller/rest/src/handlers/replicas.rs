@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{ReplicaSpec, VolumeDetails};
+use stor_api::objects::{ReplicaSpec, Volume};
 use stor_api::problem::Problem;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::replicas;
@@ -18,8 +18,8 @@ use crate::response::{HandlerResult, created};
 /// replicas never decreases.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/replicas", operation_id = "replicas_create", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = ReplicaSpec,
-    responses((status = 201, body = VolumeDetails, description = "Poll the volume until the new replica is in sync"),
-        (status = 200, body = VolumeDetails, description = "The replica is already being replaced"),
+    responses((status = 201, body = Volume, description = "Poll the volume until the new replica is in sync"),
+        (status = 200, body = Volume, description = "The replica is already being replaced"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
@@ -35,7 +35,7 @@ pub(super) async fn create(
 /// lost.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}/replicas/{replica}", operation_id = "replicas_delete", tag = "volumes",
     params(("volume" = String, Path), ("replica" = u32, Path), MutationOptions),
-    responses((status = 202, body = VolumeDetails, description = "The removal has finished when the volume no longer lists the replica"),
+    responses((status = 202, body = Volume, description = "The removal has finished when the volume no longer lists the replica"),
         (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,

@@ -1,7 +1,7 @@
 //! Handler for starting delayed resyncs.
 
 use axum::Extension;
-use stor_api::objects::PlanDetails;
+use stor_api::objects::Plan;
 use stor_api::problem::Problem;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::resync::start_now;
@@ -12,7 +12,7 @@ use crate::response::{HandlerResult, plan};
 /// Start the resyncs that are delayed after repeated failures. The response has one step for each.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/resync", operation_id = "volumes_resync", tag = "volumes",
     params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = PlanDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Plan), (status = "default", body = Problem)))]
 pub(super) async fn start(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,

@@ -4,27 +4,28 @@ use std::collections::BTreeMap;
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::VolumeDetails;
+use stor_api::objects::Volume;
 use stor_api::problem::Problem;
 use stor_api::size;
-use stor_catalogue::snapshot::{Snapshot, SnapshotReplica, UndoRollBack};
-use stor_catalogue::volume::Volume;
+use stor_catalogue::snapshot::{RollBack, Snapshot, SnapshotReplica, UndoRollBack};
+use stor_catalogue::volume;
 use stor_catalogue::{Action, pool};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::{require_snapshot, require_unlocked, require_volume};
-use stor_cluster::operations::rollback::{adds_damage, draft, usable_sources};
+use stor_cluster::operations::rollback::{adds_damage, draft, keep_seconds, reinstate, usable_sources};
 use stor_replication::ids::ReplicaId;
 
 use super::volumes::show_volume;
 use crate::extract::{MutationOptions, Params, PathParams};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change};
+use crate::response::{HandlerResult, change, finish};
 
-/// Roll a detached volume back to a snapshot. Its current data is lost when the rollback finishes; its
-/// snapshots are kept.
+/// Roll a detached volume back to a snapshot. Its snapshots are kept, and the trash keeps its current data.
+///
+/// In place of a snapshot, the request can name one of the contents that the volume lists as `overwritten`.
 #[utoipa::path(post, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback",
     tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
-    responses((status = 202, body = VolumeDetails, description = "The rollback has finished when the volume leaves the state creating"),
+    responses((status = 202, body = Volume, description = "The rollback has finished when the volume leaves the state creating"),
         (status = "default", body = Problem)))]
 pub(super) async fn begin(
     Extension(ctx): Extension<Context>,
@@ -33,6 +34,15 @@ pub(super) async fn begin(
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let row = require_volume(&mut view, &volume).await?;
+    let respond = async |_| show_volume(&ctx, &volume, StatusCode::ACCEPTED).await;
+    if let Some(content) = row.overwritten.iter().find(|one| one.name == name) {
+        drop(view);
+        return finish(
+            reinstate(&ctx, &row, content.since, options.into()).await?,
+            respond,
+        )
+        .await;
+    }
     let snapshot = require_snapshot(&mut view, &volume, &name).await?;
     require_unlocked(&row, &view)?;
     let observed = view.observations.clone();
@@ -46,20 +56,20 @@ pub(super) async fn begin(
             )));
     }
     check_free_space(&mut view, &row, &snapshot, &sources).await?;
-    let action = Action::RollBack(draft(&row, &snapshot, &view.observations));
+    let action = Action::RollBack(RollBack {
+        keep_seconds: keep_seconds(&ctx, &mut view, &row).await?,
+        ..draft(&row, &snapshot, &view.observations)
+    });
     drop(view);
-    let step = format!("roll volume {volume} back to snapshot {volume}@{name}; its current data is lost");
-    change(&ctx, options, action, step, async |_| {
-        show_volume(&ctx, &volume, StatusCode::ACCEPTED).await
-    })
-    .await
+    let step = format!("roll volume {volume} back to snapshot {volume}@{name}");
+    change(&ctx, options, action, step, respond).await
 }
 
-/// Cancel a rollback in progress and return the volume to its previous state. A finished rollback cannot be
-/// cancelled.
+/// Cancel a rollback in progress and return the volume to its previous state. A finished rollback is undone
+/// by a rollback to the overwritten content.
 #[utoipa::path(delete, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback_undo",
     tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn undo(
     Extension(ctx): Extension<Context>,
     PathParams((volume, name)): PathParams<(String, String)>,
@@ -84,7 +94,7 @@ pub(super) async fn undo(
 /// that cannot share blocks needs space for both.
 async fn check_free_space(
     view: &mut ReadView,
-    volume: &Volume,
+    volume: &volume::Volume,
     snapshot: &Snapshot,
     sources: &BTreeMap<ReplicaId, &SnapshotReplica>,
 ) -> Result<(), Failure> {

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use stor_api::name;
 use stor_api::objects::{ScheduleChange, ScheduleSpec};
 use stor_catalogue::schedule::{Retention, StoredScheduleSpec, Target};
+use stor_decisions::schedule::runs_in_a_month;
 use stor_decisions::schedule::{Cron, MAX_NAME, time_zone};
 
 use crate::problem::Failure;
@@ -12,9 +13,13 @@ use crate::problem::Failure;
 const MAX_KEPT: u32 = 1000;
 
 /// Returns the settings to store, and the time of the next run.
-pub(super) fn of_request(request: &ScheduleSpec) -> Result<(StoredScheduleSpec, Timestamp), Failure> {
+/// A repeated request still matches the `existing` schedule, whatever default that got.
+pub(super) fn of_request(
+    request: &ScheduleSpec,
+    existing: Option<&StoredScheduleSpec>,
+) -> Result<(StoredScheduleSpec, Timestamp), Failure> {
     check_name(&request.name)?;
-    checked(StoredScheduleSpec {
+    let (mut spec, next_run) = checked(StoredScheduleSpec {
         cron: request.cron.clone(),
         time_zone: request.time_zone.clone(),
         target: target(request)?,
@@ -27,10 +32,14 @@ pub(super) fn of_request(request: &ScheduleSpec) -> Result<(StoredScheduleSpec, 
         remote: request.remote.clone(),
         freeze: request.freeze,
         group: request.group,
-        verify_every: request.verify_every,
+        verify_every: request.verify_every.unwrap_or(0),
         full_every: request.full_every,
         paused: request.paused,
-    })
+    })?;
+    if request.verify_every.is_none() && spec.remote.is_some() && spec.target != Target::Catalogue {
+        spec.verify_every = existing.map_or_else(|| runs_in_a_month(&spec, next_run), |old| old.verify_every);
+    }
+    Ok((spec, next_run))
 }
 
 /// Like [`of_request`], for a change of the settings `old`.
@@ -38,8 +47,12 @@ pub(super) fn of_change(
     old: StoredScheduleSpec,
     change: ScheduleChange,
 ) -> Result<(StoredScheduleSpec, Timestamp), Failure> {
-    let mut volumes = ScheduleSpec::default();
-    (volumes.volume, volumes.class, volumes.selector) = (change.volume, change.class, change.selector);
+    let mut volumes = ScheduleSpec {
+        volume: change.volume,
+        class: change.class,
+        selector: change.selector,
+        ..ScheduleSpec::default()
+    };
     let keeps_target = volumes == ScheduleSpec::default();
     volumes.catalogue = old.target == Target::Catalogue;
     checked(StoredScheduleSpec {

@@ -94,7 +94,8 @@ pub(super) async fn create(
     Body(request): Body<ScheduleSpec>,
 ) -> HandlerResult {
     let name = &request.name;
-    let (spec, first_run) = schedule_spec::of_request(&request)?;
+    let existing = schedule::named(ctx.read_view().await?.rows(), name).await?;
+    let (spec, first_run) = schedule_spec::of_request(&request, existing.as_ref().map(|one| &one.spec))?;
     if request.catalogue {
         Requirement::role(Role::Admin).check(caller)?;
     }
@@ -180,14 +181,16 @@ pub(super) async fn run(
 ) -> HandlerResult {
     let row = changeable(&ctx, caller, &name).await?;
     let run = requested_run(&row, Timestamp::now());
-    let mut started = ScheduleRun::default();
-    started.run = Timestamp::from_second(run.planned)
-        .map_err(|_| Failure::internal())?
-        .to_string();
-    started.name.clone_from(&run.snapshot_name);
-    started.volumes = match &row.spec.target {
-        Target::Catalogue => vec![CATALOGUE_VOLUME.to_owned()],
-        target => volumes(&mut ctx.read_view().await?, &name, target).await?,
+    let mut started = ScheduleRun {
+        run: Timestamp::from_second(run.planned)
+            .map_err(|_| Failure::internal())?
+            .to_string(),
+        name: run.snapshot_name.clone(),
+        volumes: match &row.spec.target {
+            Target::Catalogue => vec![CATALOGUE_VOLUME.to_owned()],
+            target => volumes(&mut ctx.read_view().await?, &name, target).await?,
+        },
+        ..ScheduleRun::default()
     };
     let mirrors = stor_catalogue::mirror::with_volumes(ctx.read_view().await?.rows()).await?;
     let has_match = !started.volumes.is_empty();

@@ -2,13 +2,12 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{ScrubSpec, VolumeDetails};
+use stor_api::objects::{ScrubSpec, Volume};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::scrub::{EndScrub, StartScrub};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::lookup::{require_unlocked, require_volume};
-use stor_decisions::checksums;
 
 use super::volumes::show_volume;
 use crate::extract::{Body, MutationOptions, Params, PathParams};
@@ -23,7 +22,7 @@ const ALLOWED_RATES: std::ops::RangeInclusive<u64> = (64 << 10)..=(64 << 30);
 /// options.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub", operation_id = "volumes_scrub", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = ScrubSpec,
-    responses((status = 202, body = VolumeDetails, description = "Poll the volume until its scrub is no longer running"),
+    responses((status = 202, body = Volume, description = "Poll the volume until its scrub is no longer running"),
         (status = "default", body = Problem)))]
 pub(super) async fn start(
     Extension(ctx): Extension<Context>,
@@ -39,7 +38,7 @@ pub(super) async fn start(
 /// Reads of these sectors then succeed, and return wrong data. `prefer` selects the replica whose content is kept.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub/accept", operation_id = "volumes_scrub_accept", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = ScrubSpec,
-    responses((status = 202, body = VolumeDetails, description = "Poll the volume until its scrub is no longer running"),
+    responses((status = 202, body = Volume, description = "Poll the volume until its scrub is no longer running"),
         (status = "default", body = Problem)))]
 pub(super) async fn accept(
     Extension(ctx): Extension<Context>,
@@ -76,10 +75,6 @@ async fn begin(
     let mut view = ctx.read_view().await?;
     let row = require_volume(&mut view, &name).await?;
     require_unlocked(&row, &view)?;
-    if accepts && let Some(remedy) = checksums::outdated_engine(&row, &view.observations) {
-        let title = format!("cannot accept the lost sectors of volume {name}");
-        return Err(Failure::conflict("not-ready", title).remedy(remedy));
-    }
     drop(view);
     let scrub = StartScrub {
         volume: name.clone(),
@@ -107,7 +102,7 @@ async fn begin(
 /// Cancel the scrub in progress. Repairs that it has already made are kept.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}/scrub", operation_id = "volumes_scrub_cancel", tag = "volumes",
     params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn cancel(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -128,7 +123,7 @@ pub(super) async fn cancel(
 /// Acknowledge the scrub findings of a volume. This clears their health check.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub/acknowledge", operation_id = "volumes_scrub_acknowledge",
     tag = "volumes", params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn acknowledge(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,

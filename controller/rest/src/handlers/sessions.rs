@@ -29,13 +29,16 @@ pub(super) fn bare_name(actor: &str) -> String {
 }
 
 fn to_api(row: login::Session) -> Session {
-    let mut session = Session::default();
-    (session.id, session.user, session.role) = (row.id, bare_name(&row.actor), row.role.word().to_owned());
-    (session.created, session.expires_at) = (row.created.to_string(), row.expires.to_string());
-    session.tenant = row.tenant;
-    session.kind = String::from(if row.is_console { "console" } else { "api" });
-    session.unverified_email = row.unverified_email;
-    session
+    Session {
+        id: row.id,
+        user: bare_name(&row.actor),
+        role: row.role.word().to_owned(),
+        created: row.created.to_string(),
+        expires_at: row.expires.to_string(),
+        tenant: row.tenant,
+        kind: String::from(if row.is_console { "console" } else { "api" }),
+        unverified_email: row.unverified_email,
+    }
 }
 
 /// Drafts a console session, and returns it with its secret.
@@ -67,8 +70,11 @@ pub(super) fn draft(
 }
 
 pub(super) fn opened(session: login::Session, token: &AccessToken) -> Json<Login> {
-    let mut login = Login::default();
-    (login.secret, login.session) = (Some(token.reveal()), Some(to_api(session)));
+    let login = Login {
+        secret: Some(token.reveal()),
+        session: Some(to_api(session)),
+        ..Login::default()
+    };
     Json(login)
 }
 

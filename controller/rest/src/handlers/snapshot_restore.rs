@@ -1,7 +1,7 @@
 //! Handler for restoring a snapshot to a new volume.
 
 use axum::Extension;
-use stor_api::objects::{RestoreRequest, VolumeDetails};
+use stor_api::objects::{RestoreSpec, Volume};
 use stor_api::problem::Problem;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::restore;
@@ -13,14 +13,14 @@ use crate::response::{HandlerResult, created};
 /// Create a volume from a snapshot. The new volume shares blocks with the snapshot, but depends on neither
 /// the snapshot nor its source volume.
 #[utoipa::path(post, path = "/api/v1/snapshots/{volume}/{name}/restore", operation_id = "snapshots_restore",
-    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions), request_body = RestoreRequest,
-    responses((status = 201, body = VolumeDetails), (status = 200, body = VolumeDetails, description = "The volume already exists"),
+    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions), request_body = RestoreSpec,
+    responses((status = 201, body = Volume), (status = 200, body = Volume, description = "The volume already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn restore(
     Extension(ctx): Extension<Context>,
     PathParams((volume, name)): PathParams<(String, String)>,
     Params(options): Params<MutationOptions>,
-    Body(request): Body<RestoreRequest>,
+    Body(request): Body<RestoreSpec>,
 ) -> HandlerResult {
     let new = request.name.clone();
     let result = restore::restore(&ctx, &volume, &name, request, options.into()).await?;

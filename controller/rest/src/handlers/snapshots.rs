@@ -7,7 +7,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::name;
-use stor_api::objects::{Page, SnapshotDetails, SnapshotsRequest};
+use stor_api::objects::{Page, Snapshot, SnapshotsSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{
@@ -17,7 +17,7 @@ use stor_catalogue::{Action, volume};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::{require_snapshot, require_unlocked, require_volume};
 use stor_cluster::operations::{Done, Draft, submit};
-use stor_decisions::{freeze, status};
+use stor_decisions::status;
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
@@ -25,26 +25,21 @@ use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Param
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, created, dry_run, no_content, object, page};
 
-async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<SnapshotDetails>, Failure> {
+async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<Snapshot>, Failure> {
     let ids: BTreeSet<String> = rows.iter().map(|row| row.volume.to_string()).collect();
     let volumes = volume::volumes(view.rows(), &ids.into_iter().collect::<Vec<_>>()).await?;
     let volumes: BTreeMap<_, _> = volumes.iter().map(|volume| (volume.row.volume, volume)).collect();
     let volume_of = |row: &snapshot::Snapshot| volumes.get(&row.volume).copied();
     Ok(rows
         .iter()
-        .map(|row| {
-            SnapshotDetails::new(
-                status::snapshot(row, volume_of(row), &view.observations),
-                freeze::result(row),
-            )
-        })
+        .map(|row| status::snapshot(row, volume_of(row), &view.observations))
         .collect())
 }
 
 /// List snapshots, sorted by volume and then in request order. With `volume`, lists only that volume's
 /// snapshots.
 #[utoipa::path(get, path = "/api/v1/snapshots", operation_id = "snapshots_list", tag = "snapshots", params(ListParams),
-    responses((status = 200, body = Page<SnapshotDetails>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<Snapshot>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -61,7 +56,7 @@ pub(super) async fn list(
     rows.retain(|row| list.tenant.is_none() || row.tenant == list.tenant);
     rows.sort_by_cached_key(snapshot::Snapshot::list_key);
     let items = to_api(&mut view, &rows).await?;
-    Ok(page(items, &list, |item: &SnapshotDetails| {
+    Ok(page(items, &list, |item: &Snapshot| {
         let row = rows.iter().rfind(|row| row.id.to_string() == item.id);
         row.map(snapshot::Snapshot::list_key).unwrap_or_default()
     }))
@@ -70,7 +65,7 @@ pub(super) async fn list(
 /// Get a snapshot with its replicas.
 #[utoipa::path(get, path = "/api/v1/snapshots/{volume}/{name}", operation_id = "snapshots_get", tag = "snapshots",
     params(("volume" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = SnapshotDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Snapshot), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams((volume, name)): PathParams<(String, String)>,
@@ -99,24 +94,20 @@ pub(super) async fn show_snapshot(
 /// All snapshots of one request capture the same instant: writes to all their volumes are paused together,
 /// for at most 5 s.
 #[utoipa::path(post, path = "/api/v1/snapshots", operation_id = "snapshots_create", tag = "snapshots", params(MutationOptions),
-    request_body = SnapshotsRequest,
-    responses((status = 201, body = Page<SnapshotDetails>, description = "Poll the snapshots until they are ready or failed"),
-        (status = 200, body = Page<SnapshotDetails>, description = "The snapshots already exist"),
+    request_body = SnapshotsSpec,
+    responses((status = 201, body = Page<Snapshot>, description = "Poll the snapshots until they are ready or failed"),
+        (status = 200, body = Page<Snapshot>, description = "The snapshots already exist"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<SnapshotsRequest>,
+    Body(spec): Body<SnapshotsSpec>,
 ) -> HandlerResult {
     check(&spec)?;
     let mut view = ctx.read_view().await?;
     for one in &spec.snapshots {
         let row = require_volume(&mut view, &one.volume).await?;
         require_unlocked(&row, &view)?;
-        if spec.freeze {
-            freeze::check_support(&row, &view.observations)
-                .map_err(|reason| Failure::conflict("state", reason))?;
-        }
     }
     let snapshots = spec.snapshots.iter().map(|one| NewSnapshot {
         id: SnapshotId(Uuid::now_v7()),
@@ -151,7 +142,7 @@ pub(super) async fn create(
     Ok((created(&outcome), Json(Page { items, next: None })).into_response())
 }
 
-fn check(spec: &SnapshotsRequest) -> Result<(), Failure> {
+fn check(spec: &SnapshotsSpec) -> Result<(), Failure> {
     if spec.snapshots.is_empty() || spec.snapshots.len() > MAX_GROUP_SIZE {
         let count = spec.snapshots.len();
         return Err(Failure::invalid(format!(
@@ -174,7 +165,7 @@ fn check(spec: &SnapshotsRequest) -> Result<(), Failure> {
 /// Delete a snapshot. Volumes that were created from it are not affected.
 #[utoipa::path(delete, path = "/api/v1/snapshots/{volume}/{name}", operation_id = "snapshots_delete", tag = "snapshots",
     params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
-    responses((status = 202, body = SnapshotDetails, description = "The deletion has finished when the snapshot is no longer found"),
+    responses((status = 202, body = Snapshot, description = "The deletion has finished when the snapshot is no longer found"),
         (status = 204, description = "Deleted"), (status = "default", body = Problem)))]
 pub(super) async fn delete(
     Extension(ctx): Extension<Context>,

@@ -2,7 +2,7 @@
 
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
-use stor_api::objects::{Check, Page, StatusDetails};
+use stor_api::objects::{Check, Page, Status};
 use stor_api::problem::Problem;
 use stor_catalogue::volume::{self, VolumeFilter};
 use stor_catalogue::{cluster, cluster_name, node, snapshot};
@@ -16,11 +16,11 @@ use crate::response::{HandlerResult, paginate};
 
 /// Get a summary of the cluster's status. A tenant gets only its own volumes and their checks.
 #[utoipa::path(get, path = "/api/v1/status", operation_id = "controllers_status", tag = "cluster",
-    responses((status = 200, body = StatusDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Status), (status = "default", body = Problem)))]
 pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
     let mut triage = ctx.cluster().triage(ctx.read_view().await?).await?;
     let name = cluster_name::own(triage.view.rows()).await?;
-    let status = if let Some(tenant) = ctx.tenant() {
+    let mut status = if let Some(tenant) = ctx.tenant() {
         let view = &mut triage.view;
         let id = cluster::cluster_id(view.rows())
             .await?
@@ -33,7 +33,8 @@ pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<NoParam
     } else {
         summarize(ctx.cluster(), &mut triage).await?.0
     };
-    Ok(Json(StatusDetails::new(status, name)).into_response())
+    status.cluster_name = name;
+    Ok(Json(status).into_response())
 }
 
 /// List inconsistencies between the catalogue and the data on the nodes, each with a remedy.

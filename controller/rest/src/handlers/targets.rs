@@ -57,11 +57,12 @@ pub(super) async fn secrets(
     let row = target::require(&mut ctx.read_view().await?, &name).await?;
     let (name, outcome) = (format!("read the secrets of target {name}"), None);
     ctx.propose(Action::Note(Note { name, outcome })).await??;
-    let mut body = TargetSecrets::default();
     let initiators = row.spec.initiators.into_iter();
-    body.secrets = initiators
-        .filter_map(|(name, secret)| Some((name, secret?)))
-        .collect();
+    let body = TargetSecrets {
+        secrets: initiators
+            .filter_map(|(name, secret)| Some((name, secret?)))
+            .collect(),
+    };
     Ok((
         [(header::CACHE_CONTROL, "no-store")],
         object(StatusCode::OK, row.revision, &body),

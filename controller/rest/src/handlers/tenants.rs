@@ -5,9 +5,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::name;
-use stor_api::objects::{
-    JoinToken, Limits, MemberRole, Page, Tenant, TenantChange, TenantDetails, TenantSpec,
-};
+use stor_api::objects::{JoinToken, Limits, MemberRole, Page, Tenant, TenantChange, TenantSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::ceiling::SetCeiling;
@@ -25,8 +23,8 @@ const MAX_POOLS: usize = 256;
 /// Expiry time of a token that stays valid until it is replaced.
 const NEVER_EXPIRES: &str = "9999-12-31T23:59:59.999Z";
 
-fn to_api(row: tenant::Tenant) -> TenantDetails {
-    let tenant = Tenant {
+fn to_api(row: tenant::Tenant) -> Tenant {
+    Tenant {
         name: row.spec.name,
         pools: row.spec.pools,
         quota_bytes: row.spec.max_bytes,
@@ -38,8 +36,8 @@ fn to_api(row: tenant::Tenant) -> TenantDetails {
         nodes: row.nodes,
         created: row.created.to_string(),
         revision: row.revision,
-    };
-    TenantDetails::new(tenant, row.ceiling.into())
+        ceiling: row.ceiling.into(),
+    }
 }
 
 pub(super) async fn require_tenant(view: &mut ReadView, name: &str) -> Result<tenant::Tenant, Failure> {
@@ -50,7 +48,7 @@ pub(super) async fn require_tenant(view: &mut ReadView, name: &str) -> Result<te
 
 /// List tenants, sorted by name.
 #[utoipa::path(get, path = "/api/v1/tenants", operation_id = "tenants_list", tag = "tenants", params(ListParams),
-    responses((status = 200, body = Page<TenantDetails>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<Tenant>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -58,13 +56,13 @@ pub(super) async fn list(
     let mut view = ctx.read_view().await?;
     let rows = tenant::tenants(view.rows(), &list.after, list.limit() + 1).await?;
     let tenants = rows.into_iter().map(to_api).collect();
-    Ok(page(tenants, &list, |tenant: &TenantDetails| tenant.name.clone()))
+    Ok(page(tenants, &list, |tenant: &Tenant| tenant.name.clone()))
 }
 
 /// Get a tenant with its quotas and usage.
 #[utoipa::path(get, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_get", tag = "tenants",
     params(("tenant" = String, Path)),
-    responses((status = 200, body = TenantDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -96,7 +94,7 @@ fn pools(mut pools: Vec<String>) -> Result<Vec<String>, Failure> {
 /// Create a tenant.
 #[utoipa::path(post, path = "/api/v1/tenants", operation_id = "tenants_create", tag = "tenants", params(MutationOptions),
     request_body = TenantSpec,
-    responses((status = 201, body = TenantDetails), (status = 200, body = TenantDetails, description = "The tenant already exists"),
+    responses((status = 201, body = Tenant), (status = 200, body = Tenant, description = "The tenant already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
@@ -125,7 +123,7 @@ pub(super) async fn create(
 /// Change the quotas and pools of a tenant. Its existing objects are not affected.
 #[utoipa::path(patch, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_set", tag = "tenants",
     params(("tenant" = String, Path), MutationOptions), request_body = TenantChange,
-    responses((status = 200, body = TenantDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -167,7 +165,7 @@ pub(super) async fn set(
 /// Replace the I/O ceiling for each volume of a tenant. It applies to attached volumes immediately.
 #[utoipa::path(post, path = "/api/v1/tenants/{tenant}/ceiling", operation_id = "tenants_set_ceiling", tag = "tenants",
     params(("tenant" = String, Path), MutationOptions), request_body = Limits,
-    responses((status = 200, body = TenantDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
 pub(super) async fn set_ceiling(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,

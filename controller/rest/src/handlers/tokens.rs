@@ -8,7 +8,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::IntoResponse;
 use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
-use stor_api::objects::{Audited, NewToken, Page, Token, TokenDetails, TokenRequest, TokenRole};
+use stor_api::objects::{Audited, NewToken, Page, Token, TokenRole, TokenSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::api_token::{self, ApiToken, DeleteApiToken, NewApiToken, Role};
 use stor_catalogue::source_network::Network;
@@ -32,23 +32,23 @@ pub(super) fn role_to_api(role: &str) -> TokenRole {
     match Role::from_word(role) {
         Some(Role::Admin) => TokenRole::Admin,
         Some(Role::Operator) => TokenRole::Operator,
+        Some(Role::Join) => TokenRole::Join,
         Some(Role::Tenant) => TokenRole::Tenant,
         Some(Role::Viewer) | None => TokenRole::Viewer,
     }
 }
 
-fn to_api(token: ApiToken) -> TokenDetails {
-    let released = Token {
+fn to_api(token: ApiToken) -> Token {
+    Token {
         role: role_to_api(&token.role),
         name: token.name,
         created: token.created.to_string(),
         expires_at: token.expires.as_ref().map(Time::to_string),
         tenant: token.tenant,
         revision: token.revision,
-    };
-    let mut details = TokenDetails::new(released, token.networks);
-    details.creator = token.creator;
-    details
+        networks: token.networks,
+        creator: token.creator,
+    }
 }
 
 /// Validates source networks, and returns each one once, in its canonical form.
@@ -69,7 +69,7 @@ fn canonical_networks(networks: &[String]) -> Result<Vec<String>, Failure> {
 
 /// List API tokens, without their secrets.
 #[utoipa::path(get, path = "/api/v1/tokens", operation_id = "tokens_list", tag = "tokens", params(ListParams),
-    responses((status = 200, body = Page<TokenDetails>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<Token>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -77,20 +77,18 @@ pub(super) async fn list(
     let mut view = ctx.read_view().await?;
     let tokens = api_token::tokens(view.rows(), &list.after, list.limit() + 1).await?;
     let tokens = tokens.into_iter().map(to_api).collect();
-    Ok(page(tokens, &list, |details: &TokenDetails| {
-        details.token.name.clone()
-    }))
+    Ok(page(tokens, &list, |token: &Token| token.name.clone()))
 }
 
 /// Create an API token.
 #[utoipa::path(post, path = "/api/v1/tokens", operation_id = "tokens_create", tag = "tokens", params(MutationOptions),
-    request_body = TokenRequest,
+    request_body = TokenSpec,
     responses((status = 201, body = NewToken, description = "The token is returned only in this response"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<TokenRequest>,
+    Body(spec): Body<TokenSpec>,
 ) -> HandlerResult {
     name::check(name::Kind::Token, &spec.name).map_err(Failure::invalid)?;
     let expires = match spec.days {
@@ -106,6 +104,7 @@ pub(super) async fn create(
         }
     };
     let role = match spec.role {
+        TokenRole::Join => Role::Join,
         TokenRole::Tenant => Role::Tenant,
         TokenRole::Viewer => Role::Viewer,
         TokenRole::Operator => Role::Operator,

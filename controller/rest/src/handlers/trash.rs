@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{Deletion, Page, VolumeDetails, VolumeName};
+use stor_api::objects::{Deletion, Page, Volume, VolumeName};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::volume::{self, VolumeFilter};
@@ -18,7 +18,7 @@ use crate::response::{HandlerResult, change, page};
 
 /// List the volumes in the trash, sorted by their names in it.
 #[utoipa::path(get, path = "/api/v1/trash", operation_id = "trash_list", tag = "volumes", params(ListParams),
-    responses((status = 200, body = Page<VolumeDetails>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<Volume>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
@@ -32,14 +32,14 @@ pub(super) async fn list(
     let rows = volume::volumes_matching(view.rows(), which).await?;
     let coverage = Coverage::load(&mut view, ctx.tenant(), &rows).await?;
     let items = rows.iter().map(|row| coverage.details(row, &view.observations));
-    Ok(page(items.collect(), &list, |volume: &VolumeDetails| {
+    Ok(page(items.collect(), &list, |volume: &Volume| {
         volume.name.clone()
     }))
 }
 
 /// Get a volume in the trash. A former name that several volumes had is a conflict.
 #[utoipa::path(get, path = "/api/v1/trash/{volume}", operation_id = "trash_get", tag = "volumes", params(("volume" = String, Path)),
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams(key): PathParams<String>,
@@ -52,7 +52,7 @@ pub(super) async fn get(
 /// Take a volume and its snapshots out of the trash. A request that names the volume by its ID can be repeated.
 #[utoipa::path(post, path = "/api/v1/trash/{volume}/undelete", operation_id = "trash_undelete", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = VolumeName,
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn undelete(request: ObjectChange, Body(body): Body<VolumeName>) -> HandlerResult {
     let ctx = &request.ctx;
     let args = trash::draft_undelete(
@@ -76,7 +76,7 @@ pub(super) async fn undelete(request: ObjectChange, Body(body): Body<VolumeName>
 /// Delete a volume in the trash and its snapshots for good. With `force`, do not wait for its nodes.
 #[utoipa::path(delete, path = "/api/v1/trash/{volume}", operation_id = "trash_purge", tag = "volumes",
     params(("volume" = String, Path), MutationOptions),
-    responses((status = 202, body = VolumeDetails, description = "The purge has finished when the volume is no longer found"),
+    responses((status = 202, body = Volume, description = "The purge has finished when the volume is no longer found"),
         (status = 200, body = Deletion, description = "Purged with force"), (status = 204, description = "Purged"),
         (status = "default", body = Problem)))]
 pub(super) async fn purge(request: ObjectChange) -> HandlerResult {

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{Backup, BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreRequest};
+use stor_api::objects::{Backup, BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreSpec};
 use stor_api::problem::Problem;
 use stor_backup::Query;
 use stor_catalogue::api_token::Role;
@@ -12,8 +12,8 @@ use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Outcome, backup as rows};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Options;
-use stor_cluster::operations::backup::{self, Address, Queued};
-use stor_cluster::operations::restore_in_place;
+use stor_cluster::operations::backup::{self, Address, Queued, Shelf};
+use stor_cluster::operations::{backup_deletion, restore_in_place};
 use stor_decisions::status;
 
 use crate::auth::authorize::{Authorized, Requirement};
@@ -22,7 +22,7 @@ use crate::problem::Failure;
 use crate::response::{HandlerResult, change, dry_run, page};
 
 /// The remote, the volume name and the backup name.
-type BackupPath = (String, String, String);
+pub(super) type BackupPath = (String, String, String);
 
 /// Query parameters that identify a backup.
 #[derive(Clone, Debug, Deserialize, utoipa::IntoParams)]
@@ -41,7 +41,7 @@ pub(super) struct OwnerParams {
 pub(super) struct JobParams {
     /// The tenant that owns the backup. Needed only if several have one with these names.
     #[param(required = false)]
-    tenant: Option<String>,
+    pub(super) tenant: Option<String>,
     /// Change nothing, and return a Plan of what would happen.
     #[serde(default, deserialize_with = "flag")]
     #[param(value_type = bool, required = false)]
@@ -49,7 +49,7 @@ pub(super) struct JobParams {
 }
 
 impl JobParams {
-    fn options(&self) -> Options {
+    pub(super) fn options(&self) -> Options {
         Options {
             dry_run: self.dry_run,
             force: false,
@@ -57,24 +57,25 @@ impl JobParams {
     }
 }
 
-fn address<'a>((remote, volume, name): &'a BackupPath, tenant: Option<&'a str>) -> Address<'a> {
+pub(super) fn address<'a>((remote, volume, name): &'a BackupPath, tenant: Option<&'a str>) -> Address<'a> {
     Address {
         remote,
         volume,
         name,
         tenant,
+        shelf: Shelf::Kept,
     }
 }
 
 /// Only an administrator can have the catalogue backed up, so no other role may undo that.
-fn require_admin_for_catalogue(volume: &str, caller: Authorized) -> Result<(), Failure> {
+pub(super) fn require_admin_for_catalogue(volume: &str, caller: Authorized) -> Result<(), Failure> {
     if volume == CATALOGUE_VOLUME {
         Requirement::role(Role::Admin).check(caller)?;
     }
     Ok(())
 }
 
-fn respond(ctx: &Context, queued: Queued) -> axum::response::Response {
+pub(super) fn respond(ctx: &Context, queued: Queued) -> axum::response::Response {
     match queued {
         Queued::Planned(planned) => dry_run(&planned),
         Queued::Job(job, outcome) => {
@@ -89,6 +90,16 @@ fn respond(ctx: &Context, queued: Queued) -> axum::response::Response {
     }
 }
 
+pub(super) fn query(list: ListParams) -> Query {
+    Query {
+        limit: usize::try_from(list.limit()).unwrap_or(usize::MAX),
+        volume: list.volume,
+        name: None,
+        tenant: list.tenant,
+        after: list.after,
+    }
+}
+
 /// List the complete backups in a remote, including those of other clusters. A page has at most 100.
 #[utoipa::path(get, path = "/api/v1/remotes/{remote}/backups", operation_id = "backups_list", tag = "backups",
     params(("remote" = String, Path), ListParams),
@@ -98,14 +109,7 @@ pub(super) async fn list(
     PathParams(remote): PathParams<String>,
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
-    let query = Query {
-        limit: usize::try_from(list.limit()).unwrap_or(usize::MAX),
-        volume: list.volume,
-        name: None,
-        tenant: list.tenant,
-        after: list.after,
-    };
-    let listing = backup::list(&ctx, &remote, query).await?;
+    let listing = backup::list(&ctx, &remote, query(list), Shelf::Kept).await?;
     let damaged = rows::damaged(ctx.read_view().await?.rows(), Some(&remote)).await?;
     let items = listing
         .entries
@@ -144,12 +148,18 @@ pub(super) async fn get(
     PathParams(path): PathParams<BackupPath>,
     Params(params): Params<OwnerParams>,
 ) -> HandlerResult {
-    let entry = backup::find(&ctx, address(&path, params.tenant.as_deref())).await?;
-    let damaged = rows::damaged(ctx.read_view().await?.rows(), Some(&path.0)).await?;
-    Ok(Json(status::backup::backup(&path.0, entry, &damaged)).into_response())
+    show(&ctx, address(&path, params.tenant.as_deref())).await
 }
 
-/// Start a job that deletes a backup, and the data that no other backup uses.
+pub(super) async fn show(ctx: &Context, address: Address<'_>) -> HandlerResult {
+    let entry = backup::find(ctx, address).await?;
+    let damaged = rows::damaged(ctx.read_view().await?.rows(), Some(address.remote)).await?;
+    Ok(Json(status::backup::backup(address.remote, entry, &damaged)).into_response())
+}
+
+/// Delete a backup. It is moved to the trash, so its job has finished at once.
+///
+/// If it is damaged, or its volume had the trash turned off, the job removes it and the data that no other backup uses.
 #[utoipa::path(delete, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}", operation_id = "backups_delete",
     tag = "backups", params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
     responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
@@ -164,7 +174,7 @@ pub(super) async fn delete(
     require_admin_for_catalogue(address.volume, caller)?;
     Ok(respond(
         &ctx,
-        backup::delete(&ctx, address, params.options()).await?,
+        backup_deletion::delete(&ctx, address, params.options()).await?,
     ))
 }
 
@@ -187,7 +197,7 @@ pub(super) async fn verify(
 
 /// Create a volume from a backup. The volume is `creating` until its job is done, and is deleted if the job fails.
 #[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}/restore",
-    operation_id = "backups_restore", tag = "backups", request_body = RestoreRequest,
+    operation_id = "backups_restore", tag = "backups", request_body = RestoreSpec,
     params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
     responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
         (status = "default", body = Problem)))]
@@ -195,7 +205,7 @@ pub(super) async fn restore(
     Extension(ctx): Extension<Context>,
     PathParams(path): PathParams<BackupPath>,
     Params(params): Params<JobParams>,
-    Body(request): Body<RestoreRequest>,
+    Body(request): Body<RestoreSpec>,
 ) -> HandlerResult {
     let address = address(&path, params.tenant.as_deref());
     Ok(respond(

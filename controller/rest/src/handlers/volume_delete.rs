@@ -5,10 +5,10 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde::Deserialize;
-use stor_api::objects::{Deletion, Page, Tombstone, VolumeDetails};
+use stor_api::objects::{Deletion, Page, Tombstone, Volume};
 use stor_api::problem::Problem;
 use stor_catalogue::replica;
-use stor_catalogue::volume::Volume;
+use stor_catalogue::volume;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Options;
 use stor_cluster::operations::lookup::require_volume;
@@ -41,12 +41,12 @@ pub(super) struct DeleteOptions {
 
 /// Delete a detached volume.
 ///
-/// If its class or its property `stor/keep-deleted` says so, the volume is moved to the trash.
+/// The volume is moved to the trash, unless its class or its property `stor/keep-deleted` has turned that off.
 ///
 /// With `force`, the volume is deleted immediately, without waiting for its nodes. It may then also be
 /// attached on an offline node, whose engine is fenced.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}", operation_id = "volumes_delete", tag = "volumes", params(("volume" = String, Path), DeleteOptions),
-    responses((status = 202, body = VolumeDetails, description = "The deletion has finished when the volume is no longer found"),
+    responses((status = 202, body = Volume, description = "The deletion has finished when the volume is no longer found"),
         (status = 200, body = Deletion, description = "Deleted with force"), (status = 204, description = "Deleted"),
         (status = "default", body = Problem)))]
 pub(super) async fn delete(
@@ -104,7 +104,7 @@ pub(super) async fn retire(
 }
 
 /// The response to a forced deletion.
-async fn left_behind(ctx: &Context, row: &Volume) -> HandlerResult {
+async fn left_behind(ctx: &Context, row: &volume::Volume) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let pending = replica::tombstones(view.rows(), None).await?;
     let deletion = Deletion {
@@ -112,7 +112,7 @@ async fn left_behind(ctx: &Context, row: &Volume) -> HandlerResult {
         id: row.row.volume.to_string(),
         left_behind: pending
             .iter()
-            .filter(|tombstone| tombstone.volume == row.row.volume)
+            .filter(|tombstone| tombstone.volume == row.row.volume && !tombstone.is_expendable)
             .map(|tombstone| status::tombstone(tombstone, &view.observations))
             .collect(),
     };
@@ -131,7 +131,7 @@ pub(super) async fn tombstones(
     let rows = replica::tombstones(view.rows(), list.node.as_deref()).await?;
     let pending = rows
         .iter()
-        .filter(|row| list.volume.as_ref().is_none_or(|name| *name == row.name))
+        .filter(|row| !row.is_expendable && list.volume.as_ref().is_none_or(|name| *name == row.name))
         .map(|row| status::tombstone(row, &view.observations))
         .collect();
     Ok(paginate(pending, &list, |one: &Tombstone| {

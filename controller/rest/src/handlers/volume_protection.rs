@@ -1,7 +1,7 @@
 //! Handlers for protecting a volume.
 
 use axum::http::StatusCode;
-use stor_api::objects::VolumeDetails;
+use stor_api::objects::Volume;
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::volume::ProtectVolume;
@@ -13,7 +13,7 @@ use crate::response::{HandlerResult, change};
 /// Protect a volume against deletion and rollback, also with `force`.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/protect", operation_id = "volumes_protect", tag = "volumes",
     params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn protect(request: ObjectChange) -> HandlerResult {
     set_protected(&request, true).await
 }
@@ -21,7 +21,7 @@ pub(super) async fn protect(request: ObjectChange) -> HandlerResult {
 /// Lift the protection of a volume.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/unprotect", operation_id = "volumes_unprotect", tag = "volumes",
     params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn unprotect(request: ObjectChange) -> HandlerResult {
     set_protected(&request, false).await
 }
@@ -29,7 +29,7 @@ pub(super) async fn unprotect(request: ObjectChange) -> HandlerResult {
 /// Accept that no schedule backs up a volume whose name had scheduled backups. This clears `BACKUPS_ENDED`.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/accept-no-backups", operation_id = "volumes_accept_no_backups",
     tag = "volumes", params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn accept_no_backups(request: ObjectChange) -> HandlerResult {
     let ObjectChange { ctx, name, .. } = &request;
     let action = Action::AcceptNoBackups { name: name.clone() };

@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{Rekey, VolumeDetails};
+use stor_api::objects::{Rekey, Volume};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::volume::RekeyVolume;
@@ -18,7 +18,7 @@ use crate::response::{HandlerResult, change};
 /// rewritten.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/rekey", operation_id = "volumes_rekey", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = Rekey,
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn rekey(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,

@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{ChecksumChange, ReplicaCountChange, VolumeChange, VolumeDetails, VolumeName};
+use stor_api::objects::{ChecksumChange, ReplicaCountChange, Volume, VolumeChange, VolumeName};
 use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::checksums::SetChecksums;
@@ -22,7 +22,7 @@ use crate::response::{self, HandlerResult};
 /// class change, replicas that the new class does not allow are replaced.
 #[utoipa::path(patch, path = "/api/v1/volumes/{volume}", operation_id = "volumes_change", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = VolumeChange,
-    responses((status = 202, body = VolumeDetails, description = "The change has finished when the volume matches the request"),
+    responses((status = 202, body = Volume, description = "The change has finished when the volume matches the request"),
         (status = "default", body = Problem)))]
 pub(super) async fn change(
     Extension(ctx): Extension<Context>,
@@ -38,7 +38,7 @@ pub(super) async fn change(
 /// Cancel a pending resize: the volume keeps its size. Does nothing if no resize is pending.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}/resize", operation_id = "volumes_resize_cancel", tag = "volumes",
     params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn cancel_resize(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -62,7 +62,7 @@ pub(super) async fn cancel_resize(
 /// The least useful replicas are removed first.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/replica-count", operation_id = "volumes_replica_count", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = ReplicaCountChange,
-    responses((status = 202, body = VolumeDetails, description = "The change has finished when the new replicas are in sync and the surplus ones are gone"),
+    responses((status = 202, body = Volume, description = "The change has finished when the new replicas are in sync and the surplus ones are gone"),
         (status = "default", body = Problem)))]
 pub(super) async fn set_replica_count(
     Extension(ctx): Extension<Context>,
@@ -80,7 +80,7 @@ pub(super) async fn set_replica_count(
 /// The volume may be in use. Turning them off while damage is known requires `force`.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/checksums", operation_id = "volumes_checksums", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = ChecksumChange,
-    responses((status = 202, body = VolumeDetails, description = "Poll the volume until its checksums are no longer converting"),
+    responses((status = 202, body = Volume, description = "Poll the volume until its checksums are no longer converting"),
         (status = "default", body = Problem)))]
 pub(super) async fn set_checksums(
     Extension(ctx): Extension<Context>,
@@ -103,7 +103,7 @@ pub(super) async fn set_checksums(
 /// A volume that Kubernetes, LINSTOR's API, a target or a mirror knows by its name is refused.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/rename", operation_id = "volumes_rename", tag = "volumes",
     params(("volume" = String, Path), MutationOptions), request_body = VolumeName,
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn rename(request: ObjectChange, Body(body): Body<VolumeName>) -> HandlerResult {
     let ObjectChange { ctx, name, .. } = &request;
     let new = body

@@ -3,7 +3,7 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use jiff::Timestamp;
-use stor_api::objects::{Page, Replica, VolumeDetails, VolumeRequest};
+use stor_api::objects::{Page, Replica, Volume, VolumeSpec};
 use stor_api::problem::Problem;
 use stor_catalogue::Outcome;
 use stor_catalogue::volume::{self, VolumeFilter};
@@ -27,15 +27,14 @@ const FILTER_BATCH: u64 = 500;
 #[utoipa::path(get, path = "/api/v1/volumes", operation_id = "volumes_list", tag = "volumes",
     params(ListParams, ("no_backup_within" = Option<String>, Query,
         description = "Return only volumes without a backup of data from this period, such as `24h`. Omits standbys.")),
-    responses((status = 200, body = Page<VolumeDetails>), (status = "default", body = Problem)))]
+    responses((status = 200, body = Page<Volume>), (status = "default", body = Problem)))]
 pub(super) async fn list(
     Extension(ctx): Extension<Context>,
     Params(list): Params<ListParams>,
 ) -> HandlerResult {
     let cutoff = list.no_backup_within.as_deref().map(time_ago).transpose()?;
-    let is_wanted = |volume: &VolumeDetails| {
-        cutoff.is_none() || needs_backups(volume) && last_backup_time(volume) < cutoff
-    };
+    let is_wanted =
+        |volume: &Volume| cutoff.is_none() || needs_backups(volume) && last_backup_time(volume) < cutoff;
     let mut view = ctx.read_view().await?;
     let tenant = ctx.tenant().or(list.tenant.as_deref());
     let (mut items, mut last) = (Vec::new(), list.after.clone());
@@ -77,7 +76,7 @@ fn time_ago(text: &str) -> Result<Timestamp, Failure> {
 
 /// Get a volume with its replicas and attachments.
 #[utoipa::path(get, path = "/api/v1/volumes/{volume}", operation_id = "volumes_get", tag = "volumes", params(("volume" = String, Path)),
-    responses((status = 200, body = VolumeDetails), (status = "default", body = Problem)))]
+    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
 pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams(name): PathParams<String>,
@@ -152,13 +151,13 @@ pub(super) async fn replicas(
 }
 
 /// Create a volume.
-#[utoipa::path(post, path = "/api/v1/volumes", operation_id = "volumes_create", tag = "volumes", params(MutationOptions), request_body = VolumeRequest,
-    responses((status = 201, body = VolumeDetails), (status = 200, body = VolumeDetails, description = "The volume already exists"),
+#[utoipa::path(post, path = "/api/v1/volumes", operation_id = "volumes_create", tag = "volumes", params(MutationOptions), request_body = VolumeSpec,
+    responses((status = 201, body = Volume), (status = 200, body = Volume, description = "The volume already exists"),
         (status = "default", body = Problem)))]
 pub(super) async fn create(
     Extension(ctx): Extension<Context>,
     Params(options): Params<MutationOptions>,
-    Body(spec): Body<VolumeRequest>,
+    Body(spec): Body<VolumeSpec>,
 ) -> HandlerResult {
     let name = spec.name.clone();
     let result = volume_create::create(&ctx, spec, options.into()).await?;

@@ -46,15 +46,12 @@ pub(crate) async fn of_controller(
         (metric::IS_LEADER, u64::from(leadership.is_self)),
         (metric::HAS_LEADER, u64::from(cluster.raft.has_live_leader())),
         (metric::TERM, leadership.term),
-        (metric::TERM_ALIAS, leadership.term),
         (metric::APPLIED, applied),
-        (metric::APPLIED_ALIAS, applied),
         (metric::CONTROLLERS, cluster.raft.members().len() as u64),
         (metric::SESSIONS, cluster.sessions.count() as u64),
         (metric::VOLUMES, volumes),
         (metric::REPLICAS, replicas),
         (metric::LAST_EVENT, event),
-        (metric::LAST_EVENT_ALIAS, event),
     ] {
         page.single(metric, value);
     }

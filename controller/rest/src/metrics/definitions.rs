@@ -97,15 +97,4 @@ metrics! {
         "Latency of the requests to the replica, including the network.";
     HISTOGRAMS_OMITTED: GAUGE "stor_latency_histograms_omitted"
         "Latency histograms left out of this page to limit its size.";
-
-    // Names of release 0.1.0 that break the Prometheus conventions. They are served beside their replacements.
-    TERM_ALIAS: COUNTER "stor_raft_term" "Alias of stor_raft_terms_total.";
-    APPLIED_ALIAS: COUNTER "stor_raft_applied_index" "Alias of stor_raft_applied_entries_total.";
-    LAST_EVENT_ALIAS: COUNTER "stor_last_event" "Alias of stor_events_total.";
-    PAUSE_LAST_ALIAS: GAUGE "stor_volume_held_last_microseconds"
-        "stor_volume_held_last_seconds in microseconds.";
-    PAUSE_P99_ALIAS: GAUGE "stor_volume_held_p99_microseconds"
-        "stor_volume_held_p99_seconds in microseconds.";
-    PAUSE_LONGEST_ALIAS: GAUGE "stor_volume_held_longest_microseconds"
-        "stor_volume_held_longest_seconds in microseconds.";
 }

@@ -63,8 +63,8 @@ impl Engine<'_> {
     }
 }
 
-/// Returns the engines of a volume that measure latency. Those of release 0.1.0 do not. Nodes and replicas
-/// are taken from the catalogue, so that a report cannot add series.
+/// Returns the engines of a volume whose latency is reported. A satellite omits it from a report that is too
+/// large. Nodes and replicas are taken from the catalogue, so that a report cannot add series.
 pub(super) fn engines<'a>(row: &'a Volume, observed: &'a Observations) -> Vec<Engine<'a>> {
     let engine = |node: &'a str, status: Option<&'a EngineStatus>| {
         let counters = status?.counters.as_ref()?;

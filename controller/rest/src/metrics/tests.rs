@@ -69,23 +69,12 @@ fn documentation_lists_exactly_the_exported_metrics() {
 }
 
 #[test]
-fn only_the_aliases_break_the_prometheus_conventions() {
-    let unconventional = metric::ALL.iter().filter(|metric| {
-        metric.name.ends_with("_total") != (metric.kind == MetricType::COUNTER)
-            || metric.name.contains("microseconds")
-    });
-    let aliases = [
-        metric::TERM_ALIAS,
-        metric::APPLIED_ALIAS,
-        metric::LAST_EVENT_ALIAS,
-        metric::PAUSE_LAST_ALIAS,
-        metric::PAUSE_P99_ALIAS,
-        metric::PAUSE_LONGEST_ALIAS,
-    ];
-    assert_eq!(
-        unconventional.map(|metric| metric.name).collect::<Vec<_>>(),
-        aliases.map(|alias| alias.name)
-    );
+fn every_name_follows_the_prometheus_conventions() {
+    for metric in metric::ALL {
+        let is_counter = metric.kind == MetricType::COUNTER;
+        assert_eq!(metric.name.ends_with("_total"), is_counter, "{}", metric.name);
+        assert!(!metric.name.contains("microseconds"), "{}", metric.name);
+    }
 }
 
 #[test]
@@ -148,7 +137,6 @@ fn buckets_are_cumulative_and_durations_are_in_seconds() {
     add_volumes(&mut page, &[volume]);
     let samples = samples(page);
     for expected in [
-        r#"stor_volume_held_last_microseconds{volume="db1"} 2000450"#,
         r#"stor_volume_held_last_seconds{volume="db1"} 2.00045"#,
         r#"stor_volume_io_requests_total{volume="db1",node="n1"} 66"#,
         r#"stor_volume_io_seconds_total{volume="db1",node="n1"} 4.5"#,
@@ -186,7 +174,7 @@ fn page_of_ten_thousand_attached_volumes_is_bounded_and_keeps_the_slowest() {
     let text = page.into_text();
     assert!(text.len() < stor_raft::MAX_RESPONSE_BODY_BYTES, "{}", text.len());
     let series = text.lines().filter(|line| !line.starts_with('#')).count();
-    assert_eq!(series, VOLUMES * (18 + 2 + 3 + 3) + MAX_HISTOGRAMS * 13 + 1);
+    assert_eq!(series, VOLUMES * (15 + 2 + 3 + 3) + MAX_HISTOGRAMS * 13 + 1);
     assert!(text.ends_with("stor_latency_histograms_omitted 58500\n"));
     assert!(text.contains(&format!(
         "stor_replica_io_latency_seconds_count{{volume=\"{}\"",
@@ -196,12 +184,13 @@ fn page_of_ten_thousand_attached_volumes_is_bounded_and_keeps_the_slowest() {
 
 #[test]
 fn only_a_standby_reports_the_time_of_its_data() {
-    let mirrors = [MirrorState::Standby, MirrorState::Primary].map(|state| {
-        let mut mirror = Mirror::default();
-        (mirror.name, mirror.state, mirror.behind) = (state.word().into(), state, true);
-        mirror.data_time = Some("1970-01-01T00:01:00.500Z".into());
-        mirror.conflict = (state == MirrorState::Primary).then(String::new);
-        mirror
+    let mirrors = [MirrorState::Standby, MirrorState::Primary].map(|state| Mirror {
+        name: state.word().into(),
+        state,
+        behind: true,
+        data_time: Some("1970-01-01T00:01:00.500Z".into()),
+        conflict: (state == MirrorState::Primary).then(String::new),
+        ..Mirror::default()
     });
     let mut page = Page::default();
     add_mirrors(&mut page, &mirrors);

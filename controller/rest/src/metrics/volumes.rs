@@ -122,17 +122,11 @@ const INTEGERS: [(Metric, Value); 12] = [
     (metric::FLUSHES, |volume| volume.counters.flushes),
 ];
 
-/// How long snapshots paused writes: the metric in seconds, its alias in microseconds, and the value.
-const WRITE_PAUSES: [(Metric, Metric, Value); 3] = [
-    (metric::PAUSE_LAST, metric::PAUSE_LAST_ALIAS, |volume| {
-        volume.counters.held_last_us
-    }),
-    (metric::PAUSE_P99, metric::PAUSE_P99_ALIAS, |volume| {
-        volume.counters.held_p99_us
-    }),
-    (metric::PAUSE_LONGEST, metric::PAUSE_LONGEST_ALIAS, |volume| {
-        volume.counters.held_longest_us
-    }),
+/// How long snapshots paused writes, with the value in microseconds.
+const WRITE_PAUSES: [(Metric, Value); 3] = [
+    (metric::PAUSE_LAST, |volume| volume.counters.held_last_us),
+    (metric::PAUSE_P99, |volume| volume.counters.held_p99_us),
+    (metric::PAUSE_LONGEST, |volume| volume.counters.held_longest_us),
 ];
 
 pub(super) fn add_volumes(page: &mut Page, volumes: &[VolumeSample<'_>]) {
@@ -144,9 +138,8 @@ pub(super) fn add_volumes(page: &mut Page, volumes: &[VolumeSample<'_>]) {
     for (metric, value) in INTEGERS {
         page.integers(metric, samples(value));
     }
-    for (metric, alias, microseconds) in WRITE_PAUSES {
+    for (metric, microseconds) in WRITE_PAUSES {
         page.durations(metric, samples(microseconds));
-        page.integers(alias, samples(microseconds));
     }
     let times = |time: fn(&VolumeSample<'_>) -> Option<Timestamp>| {
         volumes

@@ -1,5 +1,6 @@
 //! Tests of the attach tokens and signing keys that satellites receive.
 
+use stor_api::calls;
 use stor_attach_token::{Keyring, OpenRequest, PublicKey, Seconds, TrustedKey};
 use stor_proto::satellite::{Restart, change_view, reply};
 use stor_replication::ids::{Epoch, VolumeId};
@@ -49,8 +50,8 @@ async fn attach_tokens_stay_verifiable_across_leader_changes() {
     let client = crate::controllers::client(&urls);
     let satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
-    client.create_volume(&spec("db1")).await.unwrap();
-    client.attach("db1", &on("k1")).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     let id = client.volume("db1").await.unwrap().id;
     until(
         "both satellites have the signing key of every controller",
@@ -113,7 +114,10 @@ async fn attach_tokens_stay_verifiable_across_leader_changes() {
     // already opened.
     let removed = client.controllers().await.unwrap();
     let removed = removed.iter().find(|controller| controller.name == "c1").unwrap();
-    client.remove_controller(&removed.name).await.unwrap();
+    client
+        .send(calls::remove_controller(&removed.name))
+        .await
+        .unwrap();
     until("the removed controller's key is retired", async || {
         keyring(&satellites[0]).keys()[0].retired
     })
@@ -133,8 +137,8 @@ async fn signing_key_and_attach_tokens_do_not_leak_into_files() {
     let client = controllers[0].client();
     let _satellites = storage(&controllers, 2).await;
     let k1 = diskless(&controllers, "k1").await;
-    client.create_volume(&spec("db1")).await.unwrap();
-    client.attach("db1", &on("k1")).await.unwrap();
+    client.send(calls::create_volume(&spec("db1"))).await.unwrap();
+    client.send(calls::attach("db1", &on("k1"))).await.unwrap();
     until("the primary has an attach token", async || {
         !desired_token(&k1).is_empty()
     })

@@ -1,5 +1,6 @@
 //! Tests of duplicate node detection: two machines that use the identity of one node.
 
+use stor_api::calls;
 use stor_api::client::Client;
 use stor_api::objects::{Check, Health, NodeKind, NodeState};
 use stor_proto::satellite::Hello;
@@ -11,7 +12,7 @@ use crate::satellite::{Satellite, hello};
 const ORIGINAL: &str = "10.0.0.11:3371";
 const CLONE: &str = "10.0.0.21:3371";
 
-/// Builds the `Hello` of a machine. An empty `process` simulates a satellite of release 0.1.0.
+/// Builds the `Hello` of a machine.
 fn machine(address: &str, boot: &str, process: &str) -> Hello {
     Hello {
         data_address: address.into(),
@@ -27,7 +28,10 @@ fn peers(controllers: &[Controller]) -> Vec<std::net::SocketAddr> {
 
 async fn enrolled(controllers: &[Controller], hello: Hello) -> Satellite {
     let client = controllers[0].client();
-    client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
+    client
+        .send(calls::create_node(&node("s1", NodeKind::Storage)))
+        .await
+        .unwrap();
     let trust = trust(&client, &peers(controllers), "s1").await;
     let satellite = Satellite::start_as(hello, peers(controllers), trust);
     wait_until_admitted(&satellite).await;
@@ -91,8 +95,6 @@ async fn clone_is_rejected_and_reported_without_changing_the_address() {
         // A clone made from a memory snapshot has the same boot id and process id.
         (machine(ORIGINAL, "a", "1"), machine(CLONE, "a", "1")),
         (machine(ORIGINAL, "a", "1"), machine(ORIGINAL, "a", "1")),
-        (machine(ORIGINAL, "a", ""), machine(CLONE, "b", "")),
-        (machine(ORIGINAL, "a", ""), machine(ORIGINAL, "a", "")),
     ] {
         let (_root, controllers) = cluster(1).await;
         let client = controllers[0].client();
@@ -115,12 +117,11 @@ async fn clone_is_rejected_and_reported_without_changing_the_address() {
 async fn original_keeps_its_identity_after_outage_and_leader_change() {
     for (first, second) in [
         (machine(ORIGINAL, "a", "1"), machine(ORIGINAL, "a", "1")),
-        (machine(ORIGINAL, "a", ""), machine(CLONE, "b", "")),
+        (machine(ORIGINAL, "a", "1"), machine(CLONE, "b", "2")),
     ] {
         let (_root, controllers) = cluster(3).await;
         let client = controllers[0].client();
         let original = enrolled(&controllers, first).await;
-        let is_old = second.process.is_empty();
         let clone = Satellite::start_as(second, peers(&controllers), original.trust.clone());
         wait_for_duplicate_check(&client).await;
 
@@ -130,16 +131,9 @@ async fn original_keeps_its_identity_after_outage_and_leader_change() {
         })
         .await;
         wait_until_rejected(&clone, Code::AlreadyExists).await;
-        client.transfer_leader("c2").await.unwrap();
-        // A new leader cannot yet tell that a 0.1.0 satellite is a duplicate, so it makes the satellite
-        // retry.
-        let code = if is_old {
-            Code::Unavailable
-        } else {
-            Code::AlreadyExists
-        };
-        wait_until_rejected(&clone, code).await;
-        wait_until_rejected(&clone, code).await;
+        client.send(calls::transfer_leader("c2")).await.unwrap();
+        wait_until_rejected(&clone, Code::AlreadyExists).await;
+        wait_until_rejected(&clone, Code::AlreadyExists).await;
 
         original.state.lock().unwrap().desired = None;
         original.state.lock().unwrap().offline = false;

@@ -1,14 +1,16 @@
 //! Tests of the registered address of a node.
 
+use stor_api::calls;
 use stor_api::client::Error;
-use stor_api::objects::{NodeKind, NodeSpec, NodeUpdate};
+use stor_api::objects::{NodeChange, NodeKind, NodeSpec};
 
 use crate::controllers::{cluster, node};
 
-fn address_update(address: &str) -> NodeUpdate {
-    let mut update = NodeUpdate::default();
-    update.address = Some(address.to_owned());
-    update
+fn address_update(address: &str) -> NodeChange {
+    NodeChange {
+        address: Some(address.to_owned()),
+        ..NodeChange::default()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -17,7 +19,7 @@ async fn address_can_be_changed_and_is_stored_without_port() {
     let client = controllers[0].client();
     let mut spec = node("s1", NodeKind::Storage);
     spec.properties.insert("zone".into(), "a".into());
-    let created = client.create_node(&spec).await.unwrap();
+    let created = client.send(calls::create_node(&spec)).await.unwrap();
     for bad in [
         "10.0.0.14:3371:3371",
         "[fd00::50]:0",
@@ -31,20 +33,20 @@ async fn address_can_be_changed_and_is_stored_without_port() {
             ..node("s4", NodeKind::Storage)
         };
         for result in [
-            client.create_node(&spec).await,
-            client.update_node("s1", &address_update(bad)).await,
+            client.send(calls::create_node(&spec)).await,
+            client.send(calls::update_node("s1", &address_update(bad))).await,
         ] {
             assert!(matches!(result, Err(Error::Invalid(_))), "{bad}: {result:?}");
         }
     }
     let plan = client
-        .plan_node_update("s1", &address_update("10.1.0.11"))
+        .send(calls::update_node("s1", &address_update("10.1.0.11")).dry_run())
         .await
         .unwrap();
     assert_eq!(plan.steps, ["set the address of node s1 to 10.1.0.11"]);
     assert_eq!(client.node("s1").await.unwrap(), created);
     let changed = client
-        .update_node("s1", &address_update("10.1.0.11"))
+        .send(calls::update_node("s1", &address_update("10.1.0.11")))
         .await
         .unwrap();
     assert_eq!(
@@ -53,7 +55,7 @@ async fn address_can_be_changed_and_is_stored_without_port() {
     );
     assert_eq!(
         client
-            .update_node("s1", &address_update("10.1.0.11"))
+            .send(calls::update_node("s1", &address_update("10.1.0.11")))
             .await
             .unwrap(),
         changed
@@ -67,8 +69,13 @@ async fn address_can_be_changed_and_is_stored_without_port() {
             address: address.into(),
             ..node(name, NodeKind::Storage)
         };
-        assert_eq!(client.create_node(&spec).await.unwrap().address, host);
-        let updated = client.update_node("s1", &address_update(address)).await;
+        assert_eq!(
+            client.send(calls::create_node(&spec)).await.unwrap().address,
+            host
+        );
+        let updated = client
+            .send(calls::update_node("s1", &address_update(address)))
+            .await;
         assert_eq!(updated.unwrap().address, host);
     }
     for controller in controllers {

@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use k8s_openapi::ByteString;
 use kube::api::{DynamicObject, ListParams, PostParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,9 @@ pub(crate) struct Record {
     pub(crate) mkfs_options: String,
     /// The nodes to which the volume is published.
     pub(crate) clients: BTreeSet<String>,
+    /// The clients that were given the mount key. Release 0.5.0 has published the volume to the others.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) with_key: BTreeSet<String>,
     /// The clients that the server last confirmed.
     pub(crate) admitted: BTreeSet<String>,
     /// Stored before the volume is attached, and removed after it is detached. No other attachment is touched.
@@ -97,6 +101,7 @@ impl Export {
 #[derive(Clone, Debug)]
 pub(crate) struct Exports {
     services: Api<DynamicObject>,
+    secrets: Api<DynamicObject>,
     driver: String,
 }
 
@@ -104,6 +109,7 @@ impl Exports {
     pub(crate) fn new(client: &Client, driver: &str) -> Self {
         Self {
             services: objects::SERVICE.api(client),
+            secrets: objects::SECRET.api(client),
             driver: driver.to_owned(),
         }
     }
@@ -153,6 +159,23 @@ impl Exports {
             stored => export.service = stored?,
         }
         Ok(true)
+    }
+
+    /// Returns the [`nfs::MOUNT_KEY`] of a stored export. The first call creates it.
+    pub(crate) async fn mount_key(&self, export: &Export) -> anyhow::Result<String> {
+        let name = objects::mount_key_name(export);
+        let secret = if let Some(secret) = timeout(REQUEST_TIMEOUT, self.secrets.get_opt(&name)).await?? {
+            secret
+        } else {
+            // If another call was faster, this one fails and is repeated.
+            let new = objects::mount_key(export, &stor_pki::nonce()?);
+            timeout(REQUEST_TIMEOUT, self.secrets.create(&PostParams::default(), &new)).await??
+        };
+        let key = secret
+            .data
+            .pointer("/data/key")
+            .context("the Secret has no key")?;
+        Ok(String::from_utf8(ByteString::deserialize(key)?.0)?)
     }
 
     fn selector(&self) -> ListParams {

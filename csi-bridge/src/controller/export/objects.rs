@@ -16,7 +16,10 @@ use crate::nfs;
 pub(super) const DRIVER_LABEL: &str = "stor.dev/nfs-driver";
 const EXPORT_LABEL: &str = "stor.dev/nfs-export";
 /// The kubelet projects a changed annotation at once, whereas a ConfigMap takes up to a minute.
-pub(super) const CLIENTS_ANNOTATION: &str = "stor.dev/clients";
+const CLIENTS_ANNOTATION: &str = "stor.dev/clients";
+const KEYLESS_ANNOTATION: &str = "stor.dev/keyless-clients";
+/// The volume of the pod's template that gets the mount key.
+const MOUNT_KEY_VOLUME: &str = "mount-key";
 
 /// The settings for `ReadWriteMany` file systems.
 #[derive(clap::Args, Debug)]
@@ -38,6 +41,24 @@ fn template(text: &str) -> Result<Box<PodSpec>, String> {
         return Err("expected the spec of a pod with one container".to_owned());
     }
     Ok(Box::new(spec))
+}
+
+/// The addresses that a server admits.
+#[derive(Debug, Default)]
+pub(super) struct Clients {
+    pub(super) all: Sources,
+    /// Those whose mounts have no key.
+    pub(super) keyless: Sources,
+}
+
+impl Clients {
+    /// The annotations from which the server reads them.
+    pub(super) fn annotations(&self) -> [(&'static str, String); 2] {
+        [
+            (CLIENTS_ANNOTATION, self.all.list()),
+            (KEYLESS_ANNOTATION, self.keyless.list()),
+        ]
+    }
 }
 
 /// An API group, a version and a kind.
@@ -125,8 +146,25 @@ pub(super) fn dependent(export: &Export) -> ObjectMeta {
     }
 }
 
+/// The Secret of an earlier Service of the same name may still await its deletion.
+pub(super) fn mount_key_name(export: &Export) -> String {
+    format!("{}-{}", export.name(), export.service.uid().unwrap_or_default())
+}
+
+/// The Secret with a mount key from random hexadecimal digits. A host name has room for 47 of them.
+pub(super) fn mount_key(export: &Export, random: &str) -> DynamicObject {
+    let metadata = ObjectMeta {
+        name: Some(mount_key_name(export)),
+        ..dependent(export)
+    };
+    SECRET.object(
+        metadata,
+        json!({"immutable": true, "stringData": {"key": format!("{random:.32}")}}),
+    )
+}
+
 /// Completes the chart's template. The scheduler may still consider the nodes in `avoided` healthy.
-pub(super) fn pod(export: &Export, mut spec: PodSpec, sources: &Sources, avoided: &[&String]) -> Pod {
+pub(super) fn pod(export: &Export, mut spec: PodSpec, clients: &Clients, avoided: &[&String]) -> Pod {
     let record = &export.record;
     let arguments = [
         format!("--volume={}", record.volume),
@@ -138,13 +176,15 @@ pub(super) fn pod(export: &Export, mut spec: PodSpec, sources: &Sources, avoided
         // Kubernetes would expand `$(NAME)`.
         container.args = Some(arguments.iter().map(|one| one.replace('$', "$$")).collect());
     }
-    for secret in spec
-        .volumes
-        .iter_mut()
-        .flatten()
-        .filter_map(|volume| volume.secret.as_mut())
-    {
-        secret.secret_name = Some(export.name());
+    for volume in spec.volumes.iter_mut().flatten() {
+        if let Some(secret) = &mut volume.secret {
+            let is_key = volume.name == MOUNT_KEY_VOLUME;
+            secret.secret_name = Some(if is_key {
+                mount_key_name(export)
+            } else {
+                export.name()
+            });
+        }
     }
     for node in avoided {
         let affinity = spec
@@ -170,13 +210,12 @@ pub(super) fn pod(export: &Export, mut spec: PodSpec, sources: &Sources, avoided
         }
     }
     let mut metadata = dependent(export);
-    metadata.annotations.get_or_insert_default().extend([
-        (CLIENTS_ANNOTATION.to_owned(), sources.list()),
-        (
-            "cluster-autoscaler.kubernetes.io/safe-to-evict".to_owned(),
-            "true".to_owned(),
-        ),
-    ]);
+    let annotations = metadata.annotations.get_or_insert_default();
+    annotations.extend(clients.annotations().map(|(key, list)| (key.to_owned(), list)));
+    annotations.insert(
+        "cluster-autoscaler.kubernetes.io/safe-to-evict".to_owned(),
+        "true".to_owned(),
+    );
     Pod {
         metadata,
         spec: Some(spec),
@@ -216,12 +255,15 @@ mod tests {
 
     #[test]
     fn pod_belongs_to_its_service_and_avoids_dead_nodes() {
-        let spec = template(r#"{"containers": [{}], "volumes": [{"secret": {}}]}"#).unwrap();
+        let spec = template(
+            r#"{"containers": [{}], "volumes": [{"secret": {}}, {"name": "mount-key", "secret": {}}]}"#,
+        )
+        .unwrap();
         let export = export();
         let pod = json!(pod(
             &export,
             *spec,
-            &Sources::default(),
+            &Clients::default(),
             &[&"a".to_owned(), &"b".to_owned()]
         ));
         let (metadata, spec) = (&pod["metadata"], &pod["spec"]);
@@ -229,6 +271,11 @@ mod tests {
         assert_eq!(metadata["labels"][EXPORT_LABEL], export.name());
         assert_eq!(metadata["ownerReferences"][0]["controller"], true);
         assert_eq!(spec["volumes"][0]["secret"]["secretName"], export.name());
+        let key = json!(mount_key(&export, "ab"));
+        assert_eq!(
+            spec["volumes"][1]["secret"]["secretName"],
+            key["metadata"]["name"]
+        );
         assert_eq!(spec["containers"][0]["args"][3], "--mkfs-options=-L $$(HOME)");
         let required = &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
         assert_eq!(

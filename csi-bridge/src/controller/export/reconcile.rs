@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod, PodSpec};
 use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
+use stor_api::calls;
 use stor_api::objects::{AttachmentSpec, NodeState};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use super::addresses::{Cache, Sources};
-use super::objects::{self, CLIENTS_ANNOTATION, Kind, NETWORK_POLICY, SECRET, SERVICE};
+use super::objects::{self, Clients, Kind, NETWORK_POLICY, SECRET, SERVICE};
 use super::plan::{self, Facts, Step};
 use super::{Export, Exports, REQUEST_TIMEOUT, Server, Settings};
 use crate::controller::Controller;
@@ -185,14 +186,16 @@ impl<'a> Reconciler<'a> {
                 self.create_pod(export, nodes).await?;
             }
             Step::Serve(node) => {
-                let sources = self.sources(export, nodes).await?;
-                let list = sources.list();
-                if pod.and_then(|pod| pod.annotations().get(CLIENTS_ANNOTATION)) != Some(&list) {
-                    self.apply_policy(export, &sources).await?;
-                    let patch =
-                        Patch::Merge(json!({"metadata": {"annotations": {CLIENTS_ANNOTATION: list}}}));
+                let clients = self.clients(export, nodes).await?;
+                let wanted = BTreeMap::from(clients.annotations());
+                let has = |(key, list): (&&str, &String)| {
+                    pod.and_then(|pod| pod.annotations().get(*key)) == Some(list)
+                };
+                if !wanted.iter().all(has) {
+                    self.apply_policy(export, &clients.all).await?;
+                    let patch = Patch::Merge(json!({"metadata": {"annotations": wanted}}));
                     self.pods.patch(&name, &PatchParams::default(), &patch).await?;
-                } else if status == Some(nfs::status_line(&list)) {
+                } else if status == Some(nfs::status_line(&clients.all.list())) {
                     export.record.admitted.clone_from(&record.clients);
                     export.record.problem = None;
                 }
@@ -247,23 +250,24 @@ impl<'a> Reconciler<'a> {
         };
         export.record.server = Some(server);
         if self.exports.store(export).await? {
-            stor.attach(&volume.name, &spec).await?;
+            stor.send(calls::attach(&volume.name, &spec)).await?;
         }
         Ok(())
     }
 
     async fn create_pod(&self, export: &Export, nodes: &Nodes) -> anyhow::Result<()> {
         let volume = &export.record.volume;
-        if self.controller.client().volume_details(volume).await?.encrypted {
+        if self.controller.client().volume(volume).await?.encrypted {
             // A pod can mount only the Secrets of its own namespace.
             let key = self.passphrase(volume).await?;
             self.apply(&SECRET, export, json!({"data": {"key": key}})).await?;
         }
-        let sources = self.sources(export, nodes).await?;
-        self.apply_policy(export, &sources).await?;
+        self.exports.mount_key(export).await?;
+        let clients = self.clients(export, nodes).await?;
+        self.apply_policy(export, &clients.all).await?;
         let template = self.settings.pod.clone().unwrap_or_default();
         let avoided = avoided(&template, nodes.values());
-        let pod = objects::pod(export, *template, &sources, &avoided);
+        let pod = objects::pod(export, *template, &clients, &avoided);
         self.pods.create(&PostParams::default(), &pod).await?;
         tracing::info!(volume, pod = export.name(), "created the NFS server's pod");
         Ok(())
@@ -300,17 +304,27 @@ impl<'a> Reconciler<'a> {
         })
     }
 
-    async fn sources(&self, export: &Export, nodes: &Nodes) -> kube::Result<Sources> {
-        let mut all = Sources {
-            networks: self.settings.extra_clients.clone().unwrap_or_default(),
-            has_cilium: false,
-        };
-        for node in export.record.clients.iter().filter_map(|name| nodes.get(name)) {
+    async fn clients(&self, export: &Export, nodes: &Nodes) -> kube::Result<Clients> {
+        let mut clients = Clients::default();
+        for name in &export.record.clients {
+            let Some(node) = nodes.get(name) else { continue };
             let sources = self.addresses.get(&self.cluster.client, &node.name).await?;
-            all.networks.extend(sources.networks);
-            all.has_cilium |= sources.has_cilium;
+            if !export.record.with_key.contains(name) {
+                clients.keyless.networks.extend(&sources.networks);
+                // Such a node may connect from one of these.
+                clients
+                    .keyless
+                    .networks
+                    .extend(self.settings.extra_clients.iter().flatten());
+            }
+            clients.all.networks.extend(sources.networks);
+            clients.all.has_cilium |= sources.has_cilium;
         }
-        Ok(all)
+        clients
+            .all
+            .networks
+            .extend(self.settings.extra_clients.iter().flatten());
+        Ok(clients)
     }
 
     async fn apply_policy(&self, export: &Export, sources: &Sources) -> kube::Result<()> {

@@ -1,6 +1,5 @@
 //! The configuration and the process of NFS-Ganesha.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use ipnet::IpNet;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{ServerArgs, relay};
+use super::ServerArgs;
+use super::relay::{self, Admitted};
 use crate::nfs;
 use crate::node::layout;
 
@@ -115,12 +114,12 @@ impl Ganesha<'_> {
             let listener = TcpListener::bind(config.listen)
                 .await
                 .with_context(|| format!("cannot listen on {}", config.listen))?;
-            let admitted = watch::Sender::default();
+            let (admitted, key) = (watch::Sender::default(), read(args.mount_key_file.as_deref())?);
             tokio::select! {
                 // The first list must apply before the first connection.
                 biased;
-                failure = follow_clients(&args.clients_file, &config.state, &admitted, self.status) => return failure,
-                never = relay::run(listener, private, admitted.subscribe()) => match never {},
+                failure = follow_clients(args, &config.state, &admitted, self.status) => return failure,
+                never = relay::run(listener, private, key.trim(), admitted.subscribe()) => match never {},
                 _ = child.wait() => tracing::warn!("NFS-Ganesha has exited; restarting it"),
             }
         }
@@ -141,18 +140,33 @@ impl Ganesha<'_> {
     }
 }
 
-/// Applies each version of the list of clients, and then confirms it in `status`.
+/// The text of an optional file.
+fn read(file: Option<&Path>) -> anyhow::Result<String> {
+    let read =
+        |file| std::fs::read_to_string(file).with_context(|| format!("cannot read {}", Path::display(file)));
+    file.map_or_else(|| Ok(String::new()), read)
+}
+
+/// Applies each version of the lists of clients, and then confirms it in `status`.
 async fn follow_clients(
-    file: &Path,
+    args: &ServerArgs,
     state: &Path,
-    admitted: &watch::Sender<BTreeSet<IpNet>>,
+    admitted: &watch::Sender<Admitted>,
     status: &watch::Sender<String>,
 ) -> anyhow::Result<Infallible> {
-    let read = || std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()));
-    let apply = |clients: &str| {
-        admitted.send_replace(nfs::networks(clients).map_err(anyhow::Error::msg)?);
+    let read = || {
+        anyhow::Ok((
+            read(Some(&args.clients_file))?,
+            read(args.keyless_clients_file.as_deref())?,
+        ))
+    };
+    let apply = |(clients, keyless): &(String, String)| {
+        admitted.send_replace(Admitted {
+            clients: nfs::networks(clients).map_err(anyhow::Error::msg)?,
+            keyless: nfs::networks(keyless).map_err(anyhow::Error::msg)?,
+        });
         status.send_replace(nfs::status_line(clients));
-        tracing::info!(clients, "serving");
+        tracing::info!(clients, keyless, "serving");
         anyhow::Ok(())
     };
     let mut clients = read()?;

@@ -49,6 +49,12 @@ pub(crate) struct ServerArgs {
     /// File that lists the admitted IP addresses and networks. Reread when it changes.
     #[arg(long, value_name = "FILE")]
     clients_file: PathBuf,
+    /// File with the key that a mount must show. Without it, only the keyless clients are admitted.
+    #[arg(long, value_name = "FILE")]
+    mount_key_file: Option<PathBuf>,
+    /// File that lists the admitted addresses whose mounts have no key. Reread when it changes.
+    #[arg(long, value_name = "FILE")]
+    keyless_clients_file: Option<PathBuf>,
     /// File with the passphrase. It need not exist unless the volume is encrypted.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,

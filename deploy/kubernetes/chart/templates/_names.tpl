@@ -1,6 +1,6 @@
 {{- /*
 `helm upgrade --reuse-values` supplies no defaults for values that were added since the installed chart. Every
-template must therefore work without the values that release 0.1.0 lacks.
+template must therefore work without the values that the previous release lacks.
 */ -}}
 
 {{- define "stor.image" -}}
@@ -65,9 +65,4 @@ yes
 {{- if or (not .optional) $.Values.optionalClasses $isOurs }}{{ $classes = append $classes . }}{{ end -}}
 {{- end -}}
 {{ toJson (dict "classes" $classes) }}
-{{- end -}}
-
-{{/* Whether failover is on. It also is if the value is absent. */}}
-{{- define "stor.failover" -}}
-{{- if dig "enabled" true (.Values.failover | default dict) }}yes{{ end -}}
 {{- end -}}

@@ -1,17 +1,10 @@
-{{/* Takes the root and "controller" or "node". An empty priorityClassName means no priority class. */}}
-{{- define "stor.priorityClass" -}}
-{{- $defaults := dict "controller" "system-cluster-critical" "node" "system-node-critical" -}}
-{{- $component := index . 1 -}}
-{{ dig "priorityClassName" (get $defaults $component) (get (index . 0).Values $component) }}
-{{- end -}}
-
 {{/* Scheduling fields and pull secrets of a pod. Takes the root and "controller" or "node". */}}
 {{- define "stor.scheduling" -}}
 {{- $root := index . 0 -}}
 {{- $values := get $root.Values (index . 1) -}}
 nodeSelector: {{- toYaml (merge (dict) ($values.nodeSelector | default dict) (dict "kubernetes.io/os" "linux")) | nindent 2 }}
 {{- $tolerations := $values.tolerations | default list }}
-{{- if and (eq (index . 1) "controller") (include "stor.failover" $root) }}
+{{- if and (eq (index . 1) "controller") $root.Values.failover.enabled }}
 {{- /* If all controller pods are on the dead node, failover waits for a replacement: by default, five minutes. */}}
 {{- range list "node.kubernetes.io/not-ready" "node.kubernetes.io/unreachable" }}
 {{- $tolerations = append $tolerations (dict "key" . "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 10) }}
@@ -20,7 +13,7 @@ nodeSelector: {{- toYaml (merge (dict) ($values.nodeSelector | default dict) (di
 {{- with $tolerations }}
 tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with include "stor.priorityClass" . }}
+{{- with $values.priorityClassName }}
 priorityClassName: {{ . }}
 {{- end }}
 {{- with $root.Values.imagePullSecrets }}
@@ -135,7 +128,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65534, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: kubectl
-          image: {{ .root.Values.sidecars.kubectl | required "sidecars.kubectl is required: upgrade with --reset-then-reuse-values instead of --reuse-values" }}
+          image: {{ .root.Values.sidecars.kubectl }}
           command: [kubectl]
           args: {{ toJson .args }}
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

@@ -1,5 +1,5 @@
 {{- range (include "stor.classes" . | fromJson).classes }}
-{{- if and (eq (toString (.parameters | default dict).encrypted) "true") (not ($.Values.encryption | default dict).enabled) }}
+{{- if and (eq (toString (.parameters | default dict).encrypted) "true") (not $.Values.encryption.enabled) }}
 {{- fail (printf "StorageClass %s is encrypted: set encryption.enabled, so that the provisioner may read its Secret" .name) }}
 {{- end }}
 ---
@@ -56,8 +56,7 @@ parameters: {freeze: "true"}
 {{- end }}
 {{- end }}
 {{- end }}
-{{- $backups := .Values.backups | default dict }}
-{{- if $backups.remote }}
+{{- if .Values.backups.remote }}
 {{- if not (include "stor.snapshots" .) }}
 {{- fail "backups.remote requires snapshot support: set snapshots.enabled, and install the snapshot CRDs" }}
 {{- end }}
@@ -65,12 +64,12 @@ parameters: {freeze: "true"}
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata:
-  name: {{ $backups.class | default "stor-backup" }}
+  name: {{ .Values.backups.class }}
   labels: {{- include "stor.labels" . | nindent 4 }}
 driver: {{ .Values.driver }}
-deletionPolicy: {{ $backups.deletionPolicy | default "Delete" }}
+deletionPolicy: {{ .Values.backups.deletionPolicy }}
 parameters:
-  remote: {{ $backups.remote | quote }}
+  remote: {{ .Values.backups.remote | quote }}
   {{- if .Values.snapshots.freeze }}
   freeze: "true"
   {{- end }}

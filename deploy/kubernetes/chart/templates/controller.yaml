@@ -50,14 +50,13 @@ spec:
             - {name: STOR_TOKEN_FILE, value: /etc/stor/token}
             - {name: STOR_CUT_OFF_SECONDS, value: {{ .Values.controller.cutOffSeconds | quote }}}
             - {name: STOR_MAX_VOLUMES, value: {{ .Values.node.maxVolumes | quote }}}
-            {{- if include "stor.failover" . }}
+            {{- if .Values.failover.enabled }}
             - {name: STOR_FAILOVER, value: "true"}
             - {name: STOR_UNMOUNT_SECONDS, value: {{ .Values.node.unmountSeconds | quote }}}
             {{- end }}
-            {{- if include "stor.nfs" . }}
-            {{- $nfs := .Values.nfs | default dict }}
-            - {name: STOR_NFS_NETWORK_POLICY, value: {{ dig "networkPolicy" true $nfs | quote }}}
-            {{- with $nfs.extraClients }}
+            {{- if .Values.nfs.enabled }}
+            - {name: STOR_NFS_NETWORK_POLICY, value: {{ .Values.nfs.networkPolicy | quote }}}
+            {{- with .Values.nfs.extraClients }}
             - {name: STOR_NFS_EXTRA_CLIENTS, value: {{ join "," . | quote }}}
             {{- end }}
             - name: STOR_NFS_POD

@@ -47,7 +47,7 @@ spec:
             {{- end }}
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            # Replace state from another installation. Older images ignore the variable, but would reject the flag.
+            # Replace state from another installation.
             - {name: STOR_REJOIN, value: "true"}
             - {name: STOR_CONTROLLER, value: {{ include "stor.urls" (list . .Values.satellitePort) | quote }}}
           {{- /* Without their own control group, the engines would be killed with the satellite. */}}

@@ -1,4 +1,4 @@
-{{- $classes := list (include "stor.priorityClass" (list . "controller")) (include "stor.priorityClass" (list . "node")) | compact | uniq }}
+{{- $classes := list .Values.controller.priorityClassName .Values.node.priorityClassName | compact | uniq }}
 {{- if and .Values.resourceQuota $classes }}
 # GKE admits pods of the system priority classes only if a quota covers them. The limit is never reached.
 apiVersion: v1

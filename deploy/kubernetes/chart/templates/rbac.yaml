@@ -37,7 +37,7 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
-  {{- if include "stor.failover" . }}
+  {{- if .Values.failover.enabled }}
   # Failover deletes the pods of a dead node, and removes their fenced volumes from its `volumesInUse`. It
   # fails the pods that a finalizer keeps, and deletes the VolumeAttachments of a deleted Node.
   - apiGroups: [""]
@@ -50,7 +50,7 @@ rules:
     resources: [volumeattachments]
     verbs: [delete]
   {{- end }}
-  {{- if include "stor.nfs" . }}
+  {{- if .Values.nfs.enabled }}
   # NFS servers admit nodes by address, and Cilium keeps some of those here.
   - apiGroups: [cilium.io]
     resources: [ciliumnodes]
@@ -71,7 +71,7 @@ rules:
     resources: [volumesnapshotcontents/status, volumegroupsnapshotcontents/status]
     verbs: [update, patch]
   {{- end }}
-  {{- if (.Values.encryption | default dict).enabled }}
+  {{- if .Values.encryption.enabled }}
   # The provisioner reads the Secret that an encrypted StorageClass names.
   - apiGroups: [""]
     resources: [secrets]
@@ -115,7 +115,7 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, list, watch, create, update, patch, delete]
-  {{- if include "stor.nfs" . }}
+  {{- if .Values.nfs.enabled }}
   # The NFS servers of ReadWriteMany claims.
   - apiGroups: [""]
     resources: [services]
@@ -126,11 +126,9 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [create, patch, delete]
-  {{- if (.Values.encryption | default dict).enabled }}
   - apiGroups: [""]
     resources: [secrets]
-    verbs: [create, patch]
-  {{- end }}
+    verbs: [get, create{{ if .Values.encryption.enabled }}, patch{{ end }}]
   {{- end }}
   {{- if .Values.topology }}
   # Publishes the available capacity of each zone. These objects are deleted with the Deployment.

@@ -2,8 +2,7 @@
 
 use super::{Call, Method};
 use crate::objects::{
-    JoinToken, JoinTokenSpec, Limits, NewToken, Tenant, TenantChange, TenantDetails, TenantSpec,
-    TokenRenewed, TokenRequest,
+    JoinToken, JoinTokenSpec, Limits, NewToken, Tenant, TenantChange, TenantSpec, TokenRenewed, TokenSpec,
 };
 
 /// Creates a join token for a node or controller.
@@ -24,7 +23,7 @@ pub fn change_tenant(name: &str, change: &TenantChange) -> Call<Tenant> {
 }
 
 /// Replaces the I/O ceiling for each volume of a tenant.
-pub fn set_tenant_ceiling(name: &str, ceiling: &Limits) -> Call<TenantDetails> {
+pub fn set_tenant_ceiling(name: &str, ceiling: &Limits) -> Call<Tenant> {
     Call::new(Method::POST, &["tenants", name, "ceiling"])
         .body(ceiling)
         .returning()
@@ -41,7 +40,7 @@ pub fn tenant_join_token(name: &str) -> Call<JoinToken> {
 }
 
 /// Creates an API token. Set a nonce, so that a retry returns the same token.
-pub fn create_token(request: &TokenRequest) -> Call<NewToken> {
+pub fn create_token(request: &TokenSpec) -> Call<NewToken> {
     Call::new(Method::POST, &["tokens"]).body(request).returning()
 }
 

@@ -5,12 +5,11 @@
 
 use super::{Call, Method};
 use crate::objects::{
-    BackupJob, BackupSpec, Remote, RemoteChange, RemoteSpec, RestoreInto, RestoreRequest, RestoreSpec,
+    Backup, BackupJob, BackupSpec, HandOver, Remote, RemoteChange, RemoteSpec, RestoreInto, RestoreSpec,
 };
 
 /// Identifies a backup.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct BackupRef<'a> {
     /// Remote name.
     pub remote: &'a str,
@@ -34,7 +33,11 @@ impl<'a> BackupRef<'a> {
     }
 
     pub(crate) fn call(&self, method: Method, action: &[&str]) -> Call<()> {
-        let path = ["remotes", self.remote, "backups", self.volume, self.name];
+        self.call_in("backups", method, action)
+    }
+
+    fn call_in(&self, collection: &str, method: Method, action: &[&str]) -> Call<()> {
+        let path = ["remotes", self.remote, collection, self.volume, self.name];
         let call = Call::new(method, &[&path, action].concat());
         match self.tenant {
             Some(tenant) => call.query("tenant", tenant),
@@ -55,6 +58,13 @@ pub fn change_remote(name: &str, change: &RemoteChange) -> Call<Remote> {
         .returning()
 }
 
+/// Gives a tenant the backups of an earlier tenant of its name.
+pub fn hand_over_backups(remote: &str, request: &HandOver) -> Call<Remote> {
+    Call::new(Method::POST, &["remotes", remote, "hand-over"])
+        .body(request)
+        .returning()
+}
+
 /// Removes a remote from the cluster. Its backups are kept.
 pub fn delete_remote(name: &str) -> Call<()> {
     Call::new(Method::DELETE, &["remotes", name])
@@ -69,12 +79,7 @@ pub fn create_backup(remote: &str, spec: &BackupSpec) -> Call<BackupJob> {
 
 /// Starts to restore a backup to a new volume. If the job fails, the volume is deleted.
 pub fn restore_backup(backup: BackupRef<'_>, spec: &RestoreSpec) -> Call<BackupJob> {
-    restore_backup_with(backup, &spec.clone().into())
-}
-
-/// Like [`restore_backup`], with the fields of later releases.
-pub fn restore_backup_with(backup: BackupRef<'_>, request: &RestoreRequest) -> Call<BackupJob> {
-    backup.call(Method::POST, &["restore"]).body(request).returning()
+    backup.call(Method::POST, &["restore"]).body(spec).returning()
 }
 
 /// Starts to restore a backup into an existing, detached volume. A snapshot keeps its previous content.
@@ -91,9 +96,19 @@ pub fn verify_backup(backup: BackupRef<'_>) -> Call<BackupJob> {
     backup.call(Method::POST, &["verify"]).returning()
 }
 
-/// Starts to delete a backup.
+/// Moves a backup to the trash, or starts to remove it.
 pub fn delete_backup(backup: BackupRef<'_>) -> Call<BackupJob> {
     backup.call(Method::DELETE, &[]).returning()
+}
+
+/// Takes a backup out of the trash.
+pub fn undelete_backup(backup: BackupRef<'_>) -> Call<Backup> {
+    backup.call_in("trash", Method::POST, &["undelete"]).returning()
+}
+
+/// Starts to remove a backup in the trash from its remote.
+pub fn purge_backup(backup: BackupRef<'_>) -> Call<BackupJob> {
+    backup.call_in("trash", Method::DELETE, &[]).returning()
 }
 
 /// Cancels a backup job. A finished job is returned unchanged.

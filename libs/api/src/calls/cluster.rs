@@ -3,9 +3,8 @@
 use super::{Call, Method};
 use crate::maintenance::{PoolExtension, PoolReplacement, Rebalance, RebalanceSpec};
 use crate::objects::{
-    ClusterName, EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, Node, NodeCheck, NodeDetails,
-    NodeSpec, NodeUpdate, OrphanRemoval, Pool, PoolChange, PoolDetails, PoolSpec, Webhook, WebhookDelivery,
-    WebhookSpec,
+    ClusterName, EngineRollbackSpec, EngineRollout, EngineUpgradeSpec, Node, NodeChange, NodeCheck, NodeSpec,
+    OrphanRemoval, Pool, PoolChange, PoolSpec, Webhook, WebhookDelivery, WebhookSpec,
 };
 
 /// Gives the cluster a name.
@@ -16,13 +15,18 @@ pub fn rename_cluster(name: &str) -> Call<ClusterName> {
         .returning()
 }
 
+/// Lets the access of a restored catalogue work again, without waiting for the nodes.
+pub fn resume_access() -> Call<()> {
+    Call::new(Method::POST, &["catalogue", "resume-access"])
+}
+
 /// Registers a node.
 pub fn create_node(spec: &NodeSpec) -> Call<Node> {
     Call::new(Method::POST, &["nodes"]).body(spec).returning()
 }
 
 /// Changes a node's address, its properties, or both.
-pub fn update_node(name: &str, update: &NodeUpdate) -> Call<Node> {
+pub fn update_node(name: &str, update: &NodeChange) -> Call<Node> {
     Call::new(Method::PATCH, &["nodes", name])
         .body(update)
         .returning()
@@ -40,7 +44,7 @@ pub fn check_node(name: &str) -> Call<NodeCheck> {
 }
 
 /// Cordons or uncordons a node. No new replica is placed on a cordoned node.
-pub fn set_cordoned(name: &str, cordoned: bool) -> Call<NodeDetails> {
+pub fn set_cordoned(name: &str, cordoned: bool) -> Call<Node> {
     let verb = if cordoned { "cordon" } else { "uncordon" };
     Call::new(Method::POST, &["nodes", name, verb]).returning()
 }
@@ -73,7 +77,7 @@ pub fn change_pool(name: &str, node: &str, change: &PoolChange) -> Call<Pool> {
 }
 
 /// Resets the checksum errors of a pool on one node.
-pub fn clear_pool_errors(name: &str, node: &str) -> Call<PoolDetails> {
+pub fn clear_pool_errors(name: &str, node: &str) -> Call<Pool> {
     Call::new(Method::DELETE, &["pools", name, "nodes", node, "errors"]).returning()
 }
 
@@ -83,7 +87,7 @@ pub fn delete_pool(name: &str, node: &str, force: bool) -> Call<()> {
 }
 
 /// Starts to extend a thin pool. Complete when the pool's `extension` is no longer running.
-pub fn extend_pool(name: &str, node: &str, extension: &PoolExtension) -> Call<PoolDetails> {
+pub fn extend_pool(name: &str, node: &str, extension: &PoolExtension) -> Call<Pool> {
     Call::new(Method::POST, &["pools", name, "nodes", node, "extend"])
         .body(extension)
         .returning()

@@ -3,13 +3,12 @@
 //! The HTTP client and the controller's in-process client send the same calls, and make a dry run of any of them
 //! with [`Call::dry_run`].
 
-use std::fmt::Write as _;
-
 pub use http::Method;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::objects::{Plan, PlanDetails};
+use crate::objects::Plan;
 
 mod access;
 mod annotation;
@@ -76,12 +75,7 @@ impl<R> Call<R> {
         self.flag("dry_run", true).returning()
     }
 
-    /// Like [`Self::dry_run`], with the consequences.
-    pub fn plan(self) -> Call<PlanDetails> {
-        self.dry_run().returning()
-    }
-
-    /// Has the call refused if it has other consequences than those of a [`PlanDetails::confirmation`].
+    /// Has the call refused if it has other consequences than those of a [`Plan::confirmation`].
     pub fn confirmed(mut self, confirmation: Option<String>) -> Self {
         self.headers
             .extend(confirmation.map(|ids| (crate::objects::CONFIRMED_HEADER, ids)));
@@ -124,7 +118,7 @@ impl<R> Call<R> {
         (self.decode)(body)
     }
 
-    /// Omits a flag that is not set, because an older controller may not know it.
+    /// Adds a flag if it is set.
     fn flag(self, key: &str, is_set: bool) -> Self {
         if is_set { self.query(key, "true") } else { self }
     }
@@ -138,26 +132,24 @@ impl<R> Call<R> {
 
 /// Percent-encodes user input so that it remains a single path segment or query value.
 pub(crate) fn segment(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric()
-            || matches!(byte, b'-' | b'_' | b'~' | b'@')
-            || (byte == b'.' && text.len() > 2)
-        {
-            out.push(char::from(byte));
-        } else if write!(out, "%{byte:02X}").is_err() {
-            break; // writing to a String cannot fail
-        }
-    }
-    out
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'_')
+        .remove(b'~')
+        .remove(b'@');
+    const ESCAPED_EXCEPT_DOTS: &AsciiSet = &ESCAPED.remove(b'.');
+    // `.` and `..` would name another path.
+    let escaped = if text.len() > 2 {
+        ESCAPED_EXCEPT_DOTS
+    } else {
+        ESCAPED
+    };
+    utf8_percent_encode(text, escaped).to_string()
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
-
     use super::*;
-    use crate::objects::*;
 
     #[test]
     fn dry_run_keeps_the_query_and_names_stay_one_segment() {
@@ -166,22 +158,5 @@ mod tests {
             format!("{call:?}"),
             "DELETE /api/v1/volumes/..%2Fa%3Fb?force=true&snapshots=true&dry_run=true"
         );
-    }
-
-    /// A controller of release 0.1.0 rejects the fields that it does not know.
-    #[test]
-    fn released_request_gains_no_field_on_its_way_through_a_call() {
-        fn check<Old: DeserializeOwned + Serialize, New: From<Old> + Serialize>(fields: Value) {
-            let old: Old = serde_json::from_value(fields).unwrap();
-            let expected = json!(old);
-            let sent: Old = serde_json::from_value(json!(New::from(old))).unwrap();
-            assert_eq!(json!(sent), expected);
-        }
-        check::<VolumeSpec, VolumeRequest>(json!({"name": "a", "size_bytes": 1}));
-        check::<ClassSpec, ClassRequest>(json!({"name": "a", "replicas": 1}));
-        check::<RestoreSpec, RestoreRequest>(json!({"name": "a"}));
-        check::<VolumeAdoption, AdoptionRequest>(json!({"force": true}));
-        check::<TokenSpec, TokenRequest>(json!({"name": "a", "role": "viewer"}));
-        check::<NodeChange, NodeUpdate>(json!({"properties": {"a": "b"}}));
     }
 }

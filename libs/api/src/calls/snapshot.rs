@@ -2,18 +2,12 @@
 
 use super::{Call, Method};
 use crate::objects::{
-    Page, RestoreRequest, Schedule, ScheduleChange, ScheduleRun, ScheduleSpec, Snapshot, SnapshotDetails,
-    SnapshotsRequest, SnapshotsSpec, Volume,
+    Page, RestoreSpec, Schedule, ScheduleChange, ScheduleRun, ScheduleSpec, Snapshot, SnapshotsSpec, Volume,
 };
 
 /// Starts to create snapshots at the same instant. Poll them until they are ready or have failed.
 pub fn create_snapshots(spec: &SnapshotsSpec) -> Call<Page<Snapshot>> {
     Call::new(Method::POST, &["snapshots"]).body(spec).returning()
-}
-
-/// Like [`create_snapshots`], with all options.
-pub fn request_snapshots(request: &SnapshotsRequest) -> Call<Page<SnapshotDetails>> {
-    Call::new(Method::POST, &["snapshots"]).body(request).returning()
 }
 
 /// Starts to delete a snapshot. The deletion is complete when the snapshot is no longer found.
@@ -22,7 +16,7 @@ pub fn delete_snapshot(volume: &str, name: &str) -> Call<()> {
 }
 
 /// Creates a volume from a snapshot. It is in state `creating` until its first replicas exist.
-pub fn restore(volume: &str, name: &str, spec: &RestoreRequest) -> Call<Volume> {
+pub fn restore(volume: &str, name: &str, spec: &RestoreSpec) -> Call<Volume> {
     Call::new(Method::POST, &["snapshots", volume, name, "restore"])
         .body(spec)
         .returning()
@@ -31,7 +25,7 @@ pub fn restore(volume: &str, name: &str, spec: &RestoreRequest) -> Call<Volume> 
 /// Creates a volume from the current content of another volume. Poll until the new volume exists and has
 /// left the state `creating`. If the clone fails, the snapshot named by [`crate::name::of_clone`] reports
 /// the reason.
-pub fn clone_volume(volume: &str, spec: &RestoreRequest) -> Call<()> {
+pub fn clone_volume(volume: &str, spec: &RestoreSpec) -> Call<()> {
     Call::new(Method::POST, &["volumes", volume, "clone"]).body(spec)
 }
 

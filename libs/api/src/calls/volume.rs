@@ -2,26 +2,26 @@
 
 use super::{Call, Method};
 use crate::objects::{
-    AdoptionRequest, Attachment, AttachmentSpec, ChecksumChange, Checksums, ClassChange, ClassDetails,
-    ClassRequest, Limits, Plan, Rekey, ReplicaCountChange, ReplicaSpec, ScrubSpec, Volume, VolumeChange,
-    VolumeDetails, VolumeName, VolumeRequest,
+    Attachment, AttachmentSpec, ChecksumChange, Checksums, Class, ClassChange, ClassSpec, Limits, Plan,
+    Rekey, ReplicaCountChange, ReplicaSpec, ScrubSpec, Volume, VolumeAdoption, VolumeChange, VolumeName,
+    VolumeSpec,
 };
 use crate::transfer::{ExportRequest, ImportRequest, ImportSummary, Transfer};
 
 /// Creates a class.
-pub fn create_class(request: &ClassRequest) -> Call<ClassDetails> {
+pub fn create_class(request: &ClassSpec) -> Call<Class> {
     Call::new(Method::POST, &["classes"]).body(request).returning()
 }
 
 /// Changes the given settings of a class.
-pub fn change_class(name: &str, change: &ClassChange) -> Call<ClassDetails> {
+pub fn change_class(name: &str, change: &ClassChange) -> Call<Class> {
     Call::new(Method::PATCH, &["classes", name])
         .body(change)
         .returning()
 }
 
 /// Replaces the I/O ceiling for each volume of a class.
-pub fn set_class_ceiling(name: &str, ceiling: &Limits) -> Call<ClassDetails> {
+pub fn set_class_ceiling(name: &str, ceiling: &Limits) -> Call<Class> {
     Call::new(Method::POST, &["classes", name, "ceiling"])
         .body(ceiling)
         .returning()
@@ -33,7 +33,7 @@ pub fn delete_class(name: &str) -> Call<()> {
 }
 
 /// Creates a volume. It is in state `creating` until its replicas exist.
-pub fn create_volume(request: &VolumeRequest) -> Call<VolumeDetails> {
+pub fn create_volume(request: &VolumeSpec) -> Call<Volume> {
     Call::new(Method::POST, &["volumes"]).body(request).returning()
 }
 
@@ -63,7 +63,7 @@ pub fn retire_volume(name: &str) -> Call<()> {
 
 /// Takes a volume out of the trash, under the name that it had or under `name`. `volume` is its former name, its
 /// name in the trash or its ID. Only with the ID can the call be repeated.
-pub fn undelete_volume(volume: &str, name: Option<&str>) -> Call<VolumeDetails> {
+pub fn undelete_volume(volume: &str, name: Option<&str>) -> Call<Volume> {
     Call::new(Method::POST, &["trash", volume, "undelete"])
         .body(&VolumeName::new(name))
         .returning()
@@ -75,33 +75,33 @@ pub fn purge_volume(volume: &str, force: bool) -> Call<()> {
 }
 
 /// Renames a detached volume.
-pub fn rename_volume(volume: &str, name: &str) -> Call<VolumeDetails> {
+pub fn rename_volume(volume: &str, name: &str) -> Call<Volume> {
     Call::new(Method::POST, &["volumes", volume, "rename"])
         .body(&VolumeName::new(Some(name)))
         .returning()
 }
 
 /// Sets or lifts the protection of a volume against deletion and rollback.
-pub fn set_protected(name: &str, protected: bool) -> Call<VolumeDetails> {
+pub fn set_protected(name: &str, protected: bool) -> Call<Volume> {
     let verb = if protected { "protect" } else { "unprotect" };
     Call::new(Method::POST, &["volumes", name, verb]).returning()
 }
 
 /// Accepts that no schedule backs up a volume whose name had scheduled backups.
-pub fn accept_no_backups(name: &str) -> Call<VolumeDetails> {
+pub fn accept_no_backups(name: &str) -> Call<Volume> {
     Call::new(Method::POST, &["volumes", name, "accept-no-backups"]).returning()
 }
 
 /// Updates a volume's catalogue entry from its replicas, after the catalogue was restored from an old
 /// backup.
-pub fn adopt_volume(name: &str, request: &AdoptionRequest) -> Call<VolumeDetails> {
+pub fn adopt_volume(name: &str, request: &VolumeAdoption) -> Call<Volume> {
     Call::new(Method::POST, &["volumes", name, "adopt"])
         .body(request)
         .returning()
 }
 
 /// Replaces the wrapped key of an encrypted volume.
-pub fn rekey_volume(name: &str, rekey: &Rekey) -> Call<VolumeDetails> {
+pub fn rekey_volume(name: &str, rekey: &Rekey) -> Call<Volume> {
     Call::new(Method::POST, &["volumes", name, "rekey"])
         .body(rekey)
         .returning()
@@ -121,14 +121,14 @@ pub fn scrub(volume: &str, spec: &ScrubSpec) -> Call<Volume> {
 }
 
 /// Like [`scrub`], and accepts the content of sectors that are damaged on every replica.
-pub fn accept_lost_sectors(volume: &str, spec: &ScrubSpec) -> Call<VolumeDetails> {
+pub fn accept_lost_sectors(volume: &str, spec: &ScrubSpec) -> Call<Volume> {
     Call::new(Method::POST, &["volumes", volume, "scrub", "accept"])
         .body(spec)
         .returning()
 }
 
 /// Turns the checksums of a volume on or off. With `force`, they are turned off even if damage is known.
-pub fn set_checksums(volume: &str, checksums: Checksums, force: bool) -> Call<VolumeDetails> {
+pub fn set_checksums(volume: &str, checksums: Checksums, force: bool) -> Call<Volume> {
     Call::new(Method::POST, &["volumes", volume, "checksums"])
         .body(&ChecksumChange { checksums })
         .flag("force", force)
@@ -186,7 +186,7 @@ pub fn detach(volume: &str, node: &str, force: bool) -> Call<()> {
     Call::new(Method::DELETE, &["volumes", volume, "attachments", node]).flag("force", force)
 }
 
-/// Creates a volume that becomes usable once its data is written and `Client::finish_import` is called.
+/// Creates a volume that becomes usable once its data is written and [`finish_import`] is sent.
 pub fn start_import(request: &ImportRequest) -> Call<Transfer> {
     Call::new(Method::POST, &["imports"]).body(request).returning()
 }

@@ -217,17 +217,17 @@ pub(super) fn read_token(path: &Path) -> Result<AccessToken, SetupError> {
 fn read_ca_certificates(path: &Path) -> Result<Vec<rustls::pki_types::CertificateDer<'static>>, SetupError> {
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject as _;
-    let content = File::open(path).and_then(text::read_bytes);
-    let content = content.map_err(|source| SetupError::CaFile {
+    let unreadable = |source| SetupError::CaFile {
         path: path.to_owned(),
         source,
-    })?;
+    };
+    let content = File::open(path).and_then(text::read_bytes).map_err(unreadable)?;
     // DER: an ASN.1 sequence with a length of one or two bytes. No text begins like this.
     if matches!(content[..], [0x30, 0x81 | 0x82, ..]) {
         return Ok(vec![CertificateDer::from(content)]);
     }
     // PEM that was copied from YAML is indented.
-    let pem = text::decode(&content);
+    let pem = text::decode(&content).map_err(unreadable)?;
     let pem: String = pem.lines().flat_map(|line| [line.trim(), "\n"]).collect();
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     match read {

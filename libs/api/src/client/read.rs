@@ -4,11 +4,10 @@ use super::{Client, Error, EventStream, Filter, MAX_PAGES};
 use crate::calls::{BackupRef, Method, segment};
 use crate::maintenance::Rebalance;
 use crate::objects::{
-    Audited, Authority, Backup, BackupJob, CatalogueInfo, Check, Class, ClassDetails, Controller, Disk,
-    DiskDetails, Engine, EngineRollout, Event, IoReport, Mirror, MirrorGroup, Mount, Node, NodeDetails,
-    Orphan, Page, Pool, PoolDetails, Remote, Replica, Schedule, Snapshot, SnapshotBlocks, SnapshotDetails,
-    Status, StatusDetails, StopCheck, Target, TargetSecrets, Tenant, TenantDetails, Token, TokenDetails,
-    Tombstone, Volume, VolumeDetails, Webhook,
+    Audited, Authority, Backup, BackupJob, CatalogueInfo, Check, Class, Controller, Disk, Engine,
+    EngineRollout, Event, IoReport, Mirror, MirrorGroup, Mount, Node, Orphan, Page, Pool, Remote, Replica,
+    Schedule, Snapshot, SnapshotBlocks, Status, StopCheck, Target, TargetSecrets, Tenant, Token, Tombstone,
+    Volume, Webhook,
 };
 
 impl Client {
@@ -17,14 +16,14 @@ impl Client {
         self.get("/api/v1/status").await
     }
 
-    /// Like [`Self::status`], with the cluster's name.
-    pub async fn status_details(&self) -> Result<StatusDetails, Error> {
-        self.get("/api/v1/status").await
-    }
-
     /// The moves that would balance the pools, and whether a rebalance is running.
     pub async fn rebalance(&self) -> Result<Rebalance, Error> {
         self.get("/api/v1/rebalance").await
+    }
+
+    /// The name and the role of the caller.
+    pub async fn identity(&self) -> Result<crate::objects::Identity, Error> {
+        self.get("/api/v1/own-token").await
     }
 
     /// Information about the leader's catalogue.
@@ -54,16 +53,6 @@ impl Client {
 
     /// One tenant.
     pub async fn tenant(&self, name: &str) -> Result<Tenant, Error> {
-        self.get(&format!("/api/v1/tenants/{}", segment(name))).await
-    }
-
-    /// All tenants with their I/O ceilings.
-    pub async fn tenants_details(&self) -> Result<Vec<TenantDetails>, Error> {
-        self.list("/api/v1/tenants", &Filter::default()).await
-    }
-
-    /// One tenant with its I/O ceiling.
-    pub async fn tenant_details(&self, name: &str) -> Result<TenantDetails, Error> {
         self.get(&format!("/api/v1/tenants/{}", segment(name))).await
     }
 
@@ -97,11 +86,6 @@ impl Client {
         self.list("/api/v1/disks", filter).await
     }
 
-    /// Like [`Self::disks`], with their other names and their pools.
-    pub async fn disks_with_details(&self, filter: &Filter) -> Result<Vec<DiskDetails>, Error> {
-        self.list("/api/v1/disks", filter).await
-    }
-
     /// File systems that could hold pools, of one node or all.
     pub async fn mounts(&self, filter: &Filter) -> Result<Vec<Mount>, Error> {
         self.list("/api/v1/mounts", filter).await
@@ -115,21 +99,6 @@ impl Client {
     /// Pools: one entry for each pool on each node.
     pub async fn pools(&self) -> Result<Vec<Pool>, Error> {
         self.list("/api/v1/pools", &Filter::default()).await
-    }
-
-    /// Like [`Self::pools`], with their checksum errors.
-    pub async fn pools_with_details(&self) -> Result<Vec<PoolDetails>, Error> {
-        self.list("/api/v1/pools", &Filter::default()).await
-    }
-
-    /// Like [`Self::pool`], with its checksum errors.
-    pub async fn pool_details(&self, name: &str, node: &str) -> Result<PoolDetails, Error> {
-        self.get(&format!(
-            "/api/v1/pools/{}/nodes/{}",
-            segment(name),
-            segment(node)
-        ))
-        .await
     }
 
     /// One pool on one node.
@@ -181,17 +150,6 @@ impl Client {
 
     /// One snapshot.
     pub async fn snapshot(&self, volume: &str, name: &str) -> Result<Snapshot, Error> {
-        self.get(&format!("/api/v1/{}", snapshot_path(volume, name)))
-            .await
-    }
-
-    /// Like [`Self::snapshots`], with all fields.
-    pub async fn snapshots_with_details(&self, filter: &Filter) -> Result<Vec<SnapshotDetails>, Error> {
-        self.list("/api/v1/snapshots", filter).await
-    }
-
-    /// Like [`Self::snapshot`], with all fields.
-    pub async fn snapshot_details(&self, volume: &str, name: &str) -> Result<SnapshotDetails, Error> {
         self.get(&format!("/api/v1/{}", snapshot_path(volume, name)))
             .await
     }
@@ -266,6 +224,12 @@ impl Client {
         self.list(&backups_path(remote), filter).await
     }
 
+    /// The backups in the trash of a remote that match the filter's volume and tenant.
+    pub async fn deleted_backups(&self, remote: &str, filter: &Filter) -> Result<Vec<Backup>, Error> {
+        self.list(&format!("/api/v1/remotes/{}/trash", segment(remote)), filter)
+            .await
+    }
+
     /// One page of the backups in a remote. `after` is the `next` of the previous page, or empty.
     pub async fn backups_page(&self, remote: &str, after: &str) -> Result<Page<Backup>, Error> {
         self.get(&format!("{}?after={}", backups_path(remote), segment(after)))
@@ -297,17 +261,12 @@ impl Client {
         self.get("/api/v1/engines/rollout").await
     }
 
-    /// Like [`Client::volumes`], with the format of each volume.
-    pub async fn volumes_with_details(&self, filter: &Filter) -> Result<Vec<VolumeDetails>, Error> {
-        self.list("/api/v1/volumes", filter).await
-    }
-
-    /// Like [`Client::volumes_with_details`], but only those without a backup of data from the last `age`.
+    /// Like [`Client::volumes`], but only those without a backup of data from the last `age`.
     pub async fn volumes_without_backup(
         &self,
         filter: &Filter,
         age: std::time::Duration,
-    ) -> Result<Vec<VolumeDetails>, Error> {
+    ) -> Result<Vec<Volume>, Error> {
         self.list(
             &format!("/api/v1/volumes?no_backup_within={}s", age.as_secs()),
             filter,
@@ -316,38 +275,13 @@ impl Client {
     }
 
     /// Lists the volumes in the trash.
-    pub async fn deleted_volumes(&self, filter: &Filter) -> Result<Vec<VolumeDetails>, Error> {
+    pub async fn deleted_volumes(&self, filter: &Filter) -> Result<Vec<Volume>, Error> {
         self.list("/api/v1/trash", filter).await
     }
 
     /// Gets a volume in the trash by its former name, its name in the trash or its ID.
-    pub async fn deleted_volume(&self, volume: &str) -> Result<VolumeDetails, Error> {
+    pub async fn deleted_volume(&self, volume: &str) -> Result<Volume, Error> {
         self.get(&format!("/api/v1/trash/{}", segment(volume))).await
-    }
-
-    /// Like [`Client::volume`], with the volume's format.
-    pub async fn volume_details(&self, name: &str) -> Result<VolumeDetails, Error> {
-        self.get(&format!("/api/v1/volumes/{}", segment(name))).await
-    }
-
-    /// Like [`Client::classes`], with the sector size of each class.
-    pub async fn classes_with_details(&self) -> Result<Vec<ClassDetails>, Error> {
-        self.list("/api/v1/classes", &Filter::default()).await
-    }
-
-    /// Like [`Client::class`], with the sector size.
-    pub async fn class_details(&self, name: &str) -> Result<ClassDetails, Error> {
-        self.get(&format!("/api/v1/classes/{}", segment(name))).await
-    }
-
-    /// Like [`Client::nodes`], with all fields.
-    pub async fn nodes_with_details(&self) -> Result<Vec<NodeDetails>, Error> {
-        self.list("/api/v1/nodes", &Filter::default()).await
-    }
-
-    /// Like [`Client::node`], with all fields.
-    pub async fn node_with_details(&self, name: &str) -> Result<NodeDetails, Error> {
-        self.get(&format!("/api/v1/nodes/{}", segment(name))).await
     }
 
     /// Checks whether the machine of a node or controller can be stopped without an outage.
@@ -405,11 +339,6 @@ impl Client {
     pub async fn target_secrets(&self, name: &str) -> Result<TargetSecrets, Error> {
         self.get(&format!("/api/v1/targets/{}/secrets", segment(name)))
             .await
-    }
-
-    /// Like [`Client::tokens`], with the source networks of each token.
-    pub async fn tokens_with_details(&self) -> Result<Vec<TokenDetails>, Error> {
-        self.list("/api/v1/tokens", &Filter::default()).await
     }
 }
 

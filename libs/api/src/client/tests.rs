@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::calls;
 use crate::objects::{AttachmentSpec, Disk, Plan};
 
 struct Fake {
@@ -99,6 +100,9 @@ fn page(names: &[&str], next: Option<&str>) -> Option<(u16, String)> {
             in_use: String::new(),
             wipeable: false,
             version: String::new(),
+            kind: String::new(),
+            links: Vec::new(),
+            pool: None,
         })
         .collect();
     let page = Page {
@@ -172,7 +176,10 @@ async fn call_fails_fast_without_quorum() {
 #[tokio::test]
 async fn retried_delete_treats_not_found_as_success() {
     let fake = fake(vec![None, problem(404, "not-found")]).await;
-    client(&[&fake.url]).delete_volume("db1", true).await.unwrap();
+    client(&[&fake.url])
+        .send(calls::delete_volume("db1", true))
+        .await
+        .unwrap();
     let requests = fake.requests.lock().unwrap().clone();
     assert!(
         requests[0].starts_with("DELETE /api/v1/volumes/db1?force=true "),
@@ -186,7 +193,7 @@ async fn retried_delete_treats_not_found_as_success() {
 async fn delete_of_missing_object_returns_not_found() {
     let fake = fake(vec![problem(404, "not-found")]).await;
     let error = client(&[&fake.url])
-        .delete_volume("db1", false)
+        .send(calls::delete_volume("db1", false))
         .await
         .unwrap_err();
     assert!(
@@ -262,7 +269,7 @@ async fn unresponsive_controller_times_out() {
 async fn plan_sends_same_request_with_dry_run() {
     let plan = Plan {
         steps: vec!["make replica".into()],
-        placement: Vec::new(),
+        ..Plan::default()
     };
     let fake = fake(vec![Some((200, serde_json::to_string(&plan).unwrap()))]).await;
     let spec = AttachmentSpec {
@@ -270,10 +277,7 @@ async fn plan_sends_same_request_with_dry_run() {
         ..AttachmentSpec::default()
     };
     let got = client(&[&fake.url])
-        .plan(&Wish::Attach {
-            volume: "db1",
-            spec: &spec,
-        })
+        .send(calls::attach("db1", &spec).dry_run())
         .await
         .unwrap();
     assert_eq!(got, plan);

@@ -5,7 +5,6 @@ use utoipa::ToSchema;
 
 /// A JSON document that a client stores for an object. Stor does not interpret it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Annotation {
     /// The kind of the object: `volume`, `snapshot`, `class`, `node`, `pool` or `cluster`.
     pub kind: String,

@@ -11,7 +11,6 @@ pub const CATALOGUE_VOLUME: &str = "_catalogue";
 /// Request to back up the snapshot `volume@name`. The snapshot is taken if it does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct BackupSpec {
     /// Volume name.
     pub volume: String,
@@ -37,7 +36,6 @@ impl BackupSpec {
 /// Request to restore a backup into an existing, detached volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct RestoreInto {
     /// Name of the volume whose content is replaced.
     pub volume: String,
@@ -47,7 +45,6 @@ pub struct RestoreInto {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 // The schema `Backup` is the catalogue's backup file.
 #[schema(as = VolumeBackup)]
-#[non_exhaustive]
 pub struct Backup {
     /// Remote name.
     pub remote: String,
@@ -98,11 +95,13 @@ pub struct Backup {
     /// The damage that a verification or a restore by this cluster has found, until a verification succeeds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
+    /// For a backup in the trash: when the cluster purges it, RFC 3339.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<String>,
 }
 
 /// The newest good backup that this cluster has made of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct LastBackup {
     /// Remote name.
     pub remote: String,
@@ -126,7 +125,6 @@ impl LastBackup {
 /// What a backup job does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum BackupJobKind {
     /// Uploads a snapshot.
     #[default]
@@ -154,7 +152,6 @@ impl BackupJobKind {
 /// State of a backup job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum BackupJobState {
     /// The job waits for its snapshot, for a node or for another job.
     #[default]
@@ -186,7 +183,6 @@ impl BackupJobState {
 
 /// A backup job. It continues when its client, its node or the leader goes away.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct BackupJob {
     /// Job ID. Later jobs have IDs that sort later.
     pub id: String,

@@ -1,18 +1,14 @@
 //! API objects for checksums at rest and the damage that they reveal.
 
 use std::fmt;
-use std::ops::Deref;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Pool;
-
 /// Whether a volume should have checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Checksums {
     /// Replicas check every read.
     On,
@@ -55,7 +51,6 @@ impl fmt::Display for Checksums {
 /// Request to turn the checksums of a volume on or off.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ChecksumChange {
     /// The new setting.
     pub checksums: Checksums,
@@ -64,7 +59,6 @@ pub struct ChecksumChange {
 /// How much of a volume has checksums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum ChecksumState {
     /// None of it.
     #[default]
@@ -77,7 +71,6 @@ pub enum ChecksumState {
 
 /// The checksums of a volume, and its known damage.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ChecksumStatus {
     /// How much of the volume has checksums.
     pub state: ChecksumState,
@@ -125,7 +118,6 @@ impl fmt::Display for ChecksumStatus {
 
 /// A snapshot replica that does not match its checksums.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct DamagedSnapshot {
     /// Snapshot name.
     pub name: String,
@@ -153,61 +145,5 @@ impl fmt::Display for DamagedSnapshot {
             f,
             "{name} on {node} ({sectors} sector{plural}, from offset {first})"
         )
-    }
-}
-
-/// Storage for replicas on one node.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Pool)]
-#[non_exhaustive]
-pub struct PoolDetails {
-    /// The fields that every release reports.
-    #[serde(flatten)]
-    #[schema(inline)]
-    pub pool: Pool,
-    /// Sectors for which the pool has returned wrong data, since its errors were cleared or its disk was replaced.
-    #[serde(default)]
-    pub checksum_errors: u64,
-    /// Number of those sectors that were rewritten.
-    #[serde(default)]
-    pub checksum_repairs: u64,
-    /// When the latest error was recorded.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_checksum_error: Option<String>,
-    /// Seconds until the pool is full at its growth rate of the last 24 hours. Absent if that takes more than a
-    /// year, or if the leader has watched the pool for less than an hour.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub full_in_seconds: Option<u64>,
-    /// The ID of its storage. Absent until a satellite of release 0.5.0 or later has opened the pool.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub id: Option<String>,
-    /// The current paths of the devices that hold it. Absent while the pool is not open.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub disks: Vec<String>,
-    /// Its running or last extension.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub extension: Option<super::ExtensionStatus>,
-}
-
-impl From<Pool> for PoolDetails {
-    fn from(pool: Pool) -> Self {
-        Self {
-            pool,
-            checksum_errors: 0,
-            checksum_repairs: 0,
-            last_checksum_error: None,
-            full_in_seconds: None,
-            id: None,
-            disks: Vec::new(),
-            extension: None,
-        }
-    }
-}
-
-impl Deref for PoolDetails {
-    type Target = Pool;
-
-    fn deref(&self) -> &Pool {
-        &self.pool
     }
 }

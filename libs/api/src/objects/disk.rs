@@ -1,23 +1,33 @@
-//! The details of a block device, and the extension of a pool.
-
-use std::ops::Deref;
+//! Block devices, and the extension of a pool.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Disk;
-
 /// A block device of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Disk)]
-#[non_exhaustive]
-pub struct DiskDetails {
-    /// The fields that every release reports.
-    #[serde(flatten)]
-    #[schema(inline)]
-    pub disk: Disk,
-    /// The type, as `lsblk` names it: `disk`, `part`, `mpath`, `crypt`, or a RAID level such as `raid1`. Empty if the
-    /// node's satellite is older than 0.5.0.
+pub struct Disk {
+    /// Node name.
+    pub node: String,
+    /// Device path, such as `/dev/sdb`.
+    pub path: String,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// Model, as reported by the kernel.
+    pub model: String,
+    /// Serial number.
+    pub serial: String,
+    /// Whether the device is a rotating disk.
+    pub rotational: bool,
+    /// Why the disk cannot be used for a pool. Empty if it can.
+    pub in_use: String,
+    /// The disk is not in use, so its existing data can be overwritten after a wipe confirmation.
+    #[serde(default)]
+    pub wipeable: bool,
+    /// Fingerprint of the disk, used to confirm a wipe. It changes when the disk is replaced, or when an
+    /// unused disk is written to.
+    #[serde(default)]
+    pub version: String,
+    /// The type, as `lsblk` names it: `disk`, `part`, `mpath`, `crypt`, or a RAID level such as `raid1`.
     #[serde(default)]
     pub kind: String,
     /// Other names under which a request can select it, such as those in `/dev/disk/by-id`.
@@ -28,28 +38,8 @@ pub struct DiskDetails {
     pub pool: Option<DiskPool>,
 }
 
-impl From<Disk> for DiskDetails {
-    fn from(disk: Disk) -> Self {
-        Self {
-            disk,
-            kind: String::new(),
-            links: Vec::new(),
-            pool: None,
-        }
-    }
-}
-
-impl Deref for DiskDetails {
-    type Target = Disk;
-
-    fn deref(&self) -> &Disk {
-        &self.disk
-    }
-}
-
 /// The pool that has data on a disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct DiskPool {
     /// Pool name.
     pub name: String,
@@ -64,7 +54,6 @@ pub struct DiskPool {
 
 /// The running or last extension of a pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ExtensionStatus {
     /// Catalogue revision of its request.
     pub revision: u64,

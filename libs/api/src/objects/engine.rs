@@ -5,7 +5,6 @@ use utoipa::ToSchema;
 
 /// The process that serves one attachment of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Engine {
     /// Volume name.
     pub volume: String,
@@ -29,7 +28,6 @@ pub struct Engine {
 /// A request to upgrade outdated engines.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct EngineUpgradeSpec {
     /// Upgrade only the engines of these volumes, at most 1,000. Default: all volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -51,7 +49,6 @@ pub struct EngineUpgradeSpec {
 /// A request to return upgraded engines to their previous builds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct EngineRollbackSpec {
     /// Roll back only the engines of these volumes, at most 1,000. Default: all volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -64,7 +61,6 @@ pub struct EngineRollbackSpec {
 /// The state of an engine upgrade or rollback.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum EngineRolloutState {
     /// Nothing was started.
     #[default]
@@ -85,7 +81,6 @@ pub enum EngineRolloutState {
 
 /// An engine that was not changed, and the reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct EngineIssue {
     /// Volume name.
     pub volume: String,
@@ -108,7 +103,6 @@ impl EngineIssue {
 
 /// An engine upgrade or rollback, and its progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct EngineRollout {
     /// Distinguishes it from earlier and later ones; 0 if nothing was started.
     pub id: u64,

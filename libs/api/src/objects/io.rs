@@ -5,7 +5,6 @@ use utoipa::ToSchema;
 
 /// I/O rates, averaged over the last few seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct IoRates {
     /// Read requests per second.
     pub read_iops: f64,
@@ -27,7 +26,6 @@ pub struct IoRates {
 
 /// The I/O rates at one time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct IoSample {
     /// When the sample was taken.
     pub time: String,
@@ -37,7 +35,6 @@ pub struct IoSample {
 
 /// The I/O rates of one volume or node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct NamedIo {
     /// Name of the volume or node.
     pub name: String,
@@ -47,7 +44,6 @@ pub struct NamedIo {
 
 /// Current and recent I/O of the volumes that the caller can see, or of one volume.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct IoReport {
     /// Current rates, summed over the volumes.
     pub total: IoRates,
@@ -65,7 +61,6 @@ pub struct IoReport {
 
 /// The load of a pool on one node, averaged over the last few seconds. It includes background work.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct PoolLoad {
     /// Name of the pool.
     pub name: String,
@@ -83,7 +78,6 @@ pub struct PoolLoad {
 /// The last 24 hours of the cluster, with one sample every five minutes, oldest first. A new leader starts with
 /// an empty history.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ClusterHistory {
     /// The I/O of all volumes. Each sample is the mean since the previous one.
     pub io: Vec<IoSample>,
@@ -93,7 +87,6 @@ pub struct ClusterHistory {
 
 /// The usage of a pool over time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct PoolHistory {
     /// Pool name.
     pub name: String,
@@ -103,7 +96,6 @@ pub struct PoolHistory {
 
 /// The usage of a pool at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct UsageSample {
     /// When the sample was taken.
     pub time: String,

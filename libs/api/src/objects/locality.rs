@@ -12,7 +12,6 @@ pub const LOCALITY_PROPERTY: &str = "stor/locality";
 /// Whether a replica moves to the node that uses the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Locality {
     /// Replicas stay where they are.
     Off,
@@ -43,7 +42,6 @@ impl fmt::Display for Locality {
 
 /// The state of a volume with data locality.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct LocalityStatus {
     /// Whether the node of the primary attachment has an in-sync replica.
     pub local: bool,

@@ -8,7 +8,6 @@ use super::TokenRole;
 /// The OpenID provider of a cluster.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct OidcSettings {
     /// The issuer's URL. It needs HTTPS, unless it is on loopback.
     pub issuer: String,
@@ -47,9 +46,7 @@ impl std::fmt::Debug for OidcSettings {
 }
 
 /// How the cluster identifies itself to its provider.
-// Clients of release 0.3.0 reject a further field in `OidcSettings`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct OidcClient {
     /// Whether a client secret is stored.
     pub has_secret: bool,
@@ -58,7 +55,6 @@ pub struct OidcClient {
 /// A change of some mappings, which keeps the provider's other settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct MappingsChange {
     /// The mappings to add. Each replaces those of its group.
     #[serde(default)]
@@ -71,7 +67,6 @@ pub struct MappingsChange {
 /// The access of a group's members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct GroupMapping {
     /// The group, exactly as the provider names it.
     pub group: String,
@@ -92,7 +87,6 @@ impl GroupMapping {
 /// One of the two steps of a login.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct LoginRequest {
     /// 43 to 128 random letters and digits, the same in both steps. Keep them secret.
     pub verifier: String,
@@ -108,7 +102,6 @@ pub struct LoginRequest {
 
 /// The result of a step of a login.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Login {
     /// After the first step: the provider's page to open in a browser.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -123,7 +116,6 @@ pub struct Login {
 
 /// The ways to log in besides API tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct LoginMethods {
     /// The cluster has an OpenID provider.
     pub oidc: bool,
@@ -131,7 +123,6 @@ pub struct LoginMethods {
 
 /// A login that has not expired.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Session {
     /// Session ID.
     pub id: String,

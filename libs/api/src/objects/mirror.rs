@@ -8,7 +8,6 @@ use utoipa::ToSchema;
 /// Request to create a standby volume that follows the backups of a volume in another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct MirrorSpec {
     /// Name of the mirror and of its volume.
     pub name: String,
@@ -35,7 +34,6 @@ pub struct MirrorSpec {
 /// It changes all selected volumes or none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct MirrorSwitch {
     /// Volume names.
     #[serde(default)]
@@ -63,7 +61,6 @@ pub struct MirrorSwitch {
 
 /// The volumes whose role a request has changed or begun to change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct MirrorsSwitched {
     /// The mirrors after the request, by name.
     pub mirrors: Vec<Mirror>,
@@ -75,7 +72,6 @@ pub struct MirrorsSwitched {
 /// Request to follow a group of another cluster: the volumes that one of its schedules backs up at one instant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct MirrorGroupSpec {
     /// The name of that schedule, or its ID if several clusters use the name.
     pub name: String,
@@ -94,7 +90,6 @@ pub struct MirrorGroupSpec {
 
 /// The mirrors of the volumes that a schedule of their primary backs up at one instant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct MirrorGroup {
     /// Group name, which is that of the schedule.
     pub name: String,
@@ -119,7 +114,6 @@ pub struct MirrorGroup {
 
 /// A member of a [`MirrorGroup`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct MirrorGroupMember {
     /// The volume's name in this cluster, or else in the primary's.
     pub name: String,
@@ -135,7 +129,6 @@ pub struct MirrorGroupMember {
 /// Request to clone the standbys of a group from one instant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct DrillSpec {
     /// Group name.
     pub group: String,
@@ -146,7 +139,6 @@ pub struct DrillSpec {
 
 /// The clones of a drill. They are ordinary volumes, and may still be in the state `creating`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Drill {
     /// The names of the clones.
     pub volumes: Vec<String>,
@@ -160,7 +152,6 @@ pub struct Drill {
 
 /// A mirror.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Mirror {
     /// Name of the mirror and of its volume.
     pub name: String,
@@ -221,7 +212,6 @@ pub struct Mirror {
 /// State of a mirror.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum MirrorState {
     /// After a creation or a rejoin: the standby has not applied a backup of the primary yet.
     #[default]

@@ -1,9 +1,14 @@
-//! API objects for nodes and their disks, mounts and transports.
+//! API objects for nodes and their mounts and transports.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+/// The node property with which `storctl join` marks a machine that is about to become a controller.
+pub const CANDIDATE_PROPERTY: &str = "stor/controller-candidate";
+/// The number of controllers up to which a joining machine becomes one by default.
+pub const DEFAULT_CONTROLLERS: usize = 3;
 
 /// The kind of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -55,21 +60,10 @@ pub struct NodeSpec {
     pub tenant: Option<String>,
 }
 
-/// A [`NodeUpdate`] that changes only properties.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct NodeChange {
-    /// New values; an empty value removes the property.
-    #[serde(default)]
-    pub properties: BTreeMap<String, String>,
-}
-
 /// Request to change a node. Absent fields are not changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = NodeChange)]
-#[non_exhaustive]
-pub struct NodeUpdate {
+pub struct NodeChange {
     /// New values; an empty value removes the property.
     #[serde(default)]
     pub properties: BTreeMap<String, String>,
@@ -79,54 +73,9 @@ pub struct NodeUpdate {
     pub address: Option<String>,
 }
 
-impl From<NodeChange> for NodeUpdate {
-    fn from(NodeChange { properties }: NodeChange) -> Self {
-        Self {
-            properties,
-            address: None,
-        }
-    }
-}
-
-/// The fields of [`NodeDetails`] that every release reports.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Node {
-    /// Node name.
-    pub name: String,
-    /// Host name or IP address of the node.
-    pub address: String,
-    /// Storage or diskless.
-    pub kind: NodeKind,
-    /// Observed connection state.
-    pub state: NodeState,
-    /// Present while the node is being evacuated.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub leaving: Option<NodeLeaving>,
-    /// Properties for placement.
-    pub properties: BTreeMap<String, String>,
-    /// The tenant that owns the node. Absent if it belongs to no tenant.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub tenant: Option<String>,
-    /// `host:port` of the node's replica server, once the node has reported it.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub data_address: Option<String>,
-    /// Software version of the node's satellite.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub version: Option<String>,
-    /// Transports that can expose a volume on this node.
-    pub transports: Vec<Transport>,
-    /// When the node last reported. Absent if it has not reported to the current leader.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub last_seen: Option<String>,
-    /// Catalogue revision of its last change.
-    pub revision: u64,
-}
-
 /// A machine that runs a satellite.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Node)]
-#[non_exhaustive]
-pub struct NodeDetails {
+pub struct Node {
     /// Node name.
     pub name: String,
     /// Host name or IP address of the node.
@@ -161,26 +110,6 @@ pub struct NodeDetails {
     pub revision: u64,
 }
 
-impl From<Node> for NodeDetails {
-    fn from(node: Node) -> Self {
-        Self {
-            name: node.name,
-            address: node.address,
-            kind: node.kind,
-            state: node.state,
-            leaving: node.leaving,
-            properties: node.properties,
-            tenant: node.tenant,
-            data_address: node.data_address,
-            version: node.version,
-            transports: node.transports,
-            last_seen: node.last_seen,
-            revision: node.revision,
-            cordoned: false,
-        }
-    }
-}
-
 /// The result of probing one transport on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Transport {
@@ -205,30 +134,4 @@ pub struct Mount {
     pub capacity_bytes: u64,
     /// Free space in bytes.
     pub free_bytes: u64,
-}
-
-/// A block device of a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Disk {
-    /// Node name.
-    pub node: String,
-    /// Device path, such as `/dev/sdb`.
-    pub path: String,
-    /// Size in bytes.
-    pub size_bytes: u64,
-    /// Model, as reported by the kernel.
-    pub model: String,
-    /// Serial number.
-    pub serial: String,
-    /// Whether the device is a rotating disk.
-    pub rotational: bool,
-    /// Why the disk cannot be used for a pool. Empty if it can.
-    pub in_use: String,
-    /// The disk is not in use, so its existing data can be overwritten after a wipe confirmation.
-    #[serde(default)]
-    pub wipeable: bool,
-    /// Fingerprint of the disk, used to confirm a wipe. It changes when the disk is replaced, or when an
-    /// unused disk is written to.
-    #[serde(default)]
-    pub version: String,
 }

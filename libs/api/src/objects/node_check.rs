@@ -6,7 +6,6 @@ use utoipa::ToSchema;
 /// The result of a check, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum CheckResult {
     /// The prerequisite is met.
     Passed,
@@ -22,7 +21,6 @@ pub enum CheckResult {
 
 /// The result of testing one prerequisite of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct NodeFinding {
     /// What was tested: `satellite`, `transport`, `lvm`, `clock`, `firewalld`, `selinux` or `data-path`.
     pub check: String,
@@ -62,7 +60,6 @@ impl NodeFinding {
 
 /// The result of checking a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct NodeCheck {
     /// Node name.
     pub node: String,
@@ -86,7 +83,6 @@ impl NodeCheck {
 
 /// Whether a machine can be stopped now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct StopCheck {
     /// The node or controller on the machine.
     pub name: String,
@@ -109,7 +105,6 @@ impl StopCheck {
 
 /// A reason not to stop a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct StopObstacle {
     /// The affected object, such as `volume/db1`.
     pub object: String,

@@ -1,11 +1,7 @@
-//! The full result of a dry run. The released [`Plan`] cannot grow.
-
-use std::ops::Deref;
+//! The result of a dry run: its steps, its placement and its consequences.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use super::{PlacementVerdict, Plan};
 
 /// The request header that lists the IDs of the consequences that a user has confirmed, separated by commas. The
 /// controller refuses the request if it has any other that needs a confirmation.
@@ -14,15 +10,13 @@ pub const CONFIRMED_HEADER: &str = "stor-confirmed";
 pub const PLAN_CHANGED: &str = "plan-changed";
 
 /// The result of a dry run (`?dry_run=true`).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Plan)]
-#[non_exhaustive]
-pub struct PlanDetails {
-    /// The fields that every release reports.
-    #[serde(flatten)]
-    #[schema(inline)]
-    pub plan: Plan,
-    /// What a user should know before the request is sent. A controller before 0.4.0 reports none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Plan {
+    /// The steps that the request would perform, one line each.
+    pub steps: Vec<String>,
+    /// The placement decision for every node. Empty if the request places no replicas.
+    pub placement: Vec<PlacementVerdict>,
+    /// What a user should know before the request is sent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub consequences: Vec<Consequence>,
     /// Remarks that need no decision, one line each.
@@ -30,11 +24,12 @@ pub struct PlanDetails {
     pub notes: Vec<String>,
 }
 
-impl PlanDetails {
+impl Plan {
     /// A plan without consequences.
     pub fn new(steps: Vec<String>, placement: Vec<PlacementVerdict>) -> Self {
         Self {
-            plan: Plan { steps, placement },
+            steps,
+            placement,
             consequences: Vec::new(),
             notes: Vec::new(),
         }
@@ -42,8 +37,8 @@ impl PlanDetails {
 
     /// Adds the plan of a further request.
     pub fn append(&mut self, other: Self) {
-        self.plan.steps.extend(other.plan.steps);
-        self.plan.placement.extend(other.plan.placement);
+        self.steps.extend(other.steps);
+        self.placement.extend(other.placement);
         self.consequences.extend(other.consequences);
         self.notes.extend(other.notes);
     }
@@ -65,23 +60,21 @@ impl PlanDetails {
     }
 }
 
-impl Default for PlanDetails {
-    fn default() -> Self {
-        Self::new(Vec::new(), Vec::new())
-    }
-}
-
-impl Deref for PlanDetails {
-    type Target = Plan;
-
-    fn deref(&self) -> &Plan {
-        &self.plan
-    }
+/// The placement decision for one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PlacementVerdict {
+    /// Node name.
+    pub node: String,
+    /// The pool considered on the node. Empty if the node has none.
+    pub pool: String,
+    /// Whether the node receives a replica.
+    pub chosen: bool,
+    /// Description of the first rule that excluded the node. Empty if the node was chosen.
+    pub reason: String,
 }
 
 /// An effect of a request that a user may not intend.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Consequence {
     /// The kind of effect.
     pub kind: ConsequenceKind,
@@ -90,7 +83,7 @@ pub struct Consequence {
     /// The volumes that are left behind. Empty for other kinds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
-    /// Identifies the consequence in the header `Stor-Confirmed`. Empty before release 0.5.0.
+    /// Identifies the consequence in the header `Stor-Confirmed`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub id: String,
 }
@@ -108,7 +101,6 @@ impl Consequence {
 /// The kind of a consequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum ConsequenceKind {
     /// Data is deleted, now or later.
     DeletesData,

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::{Checksums, ExtensionStatus, Limits, Locality};
+
 /// Request to create a pool on one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -119,6 +121,28 @@ pub struct Pool {
     pub checked: bool,
     /// Catalogue revision of its last change.
     pub revision: u64,
+    /// Sectors for which the pool has returned wrong data, since its errors were cleared or its disk was replaced.
+    #[serde(default)]
+    pub checksum_errors: u64,
+    /// Number of those sectors that were rewritten.
+    #[serde(default)]
+    pub checksum_repairs: u64,
+    /// When the latest error was recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_checksum_error: Option<String>,
+    /// Seconds until the pool is full at its growth rate of the last 24 hours. Absent if that takes more than a
+    /// year, or if the leader has watched the pool for less than an hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_in_seconds: Option<u64>,
+    /// The ID of its storage. Absent until its satellite has opened the pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// The current paths of the devices that hold it. Absent while the pool is not open.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<String>,
+    /// Its running or last extension.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extension: Option<ExtensionStatus>,
 }
 
 /// Orphaned data: an item in a pool that belongs to no replica or snapshot.
@@ -150,8 +174,8 @@ pub struct OrphanRemoval {
     pub names: Vec<String>,
 }
 
-/// A named template for volumes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+/// Request to create a class.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClassSpec {
     /// Class name.
@@ -178,14 +202,36 @@ pub struct ClassSpec {
     /// cluster's setting.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub scrub_days: Option<u16>,
+    /// Logical sector size of new volumes in bytes, 512 or 4096. Default: 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
+    /// Milliseconds after which a replica that responds to nothing is ejected, 500 to 30000. Default: 1500.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silence_timeout_ms: Option<u32>,
+    /// Milliseconds after which a replica that has not completed a request is ejected, 6000 to 120000 and at
+    /// least twice the silence timeout. Default: 10000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_timeout_ms: Option<u32>,
+    /// Whether a replica moves to the node that uses the volume. Default: off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
+    /// Checksums of new volumes. Default: on if the whole cluster supports them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<Checksums>,
+    /// Seconds for which a deleted volume and its snapshots stay in the trash. Default: 0, which deletes them at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_deleted_seconds: Option<u64>,
 }
 
 /// A volume class.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Class {
     /// The specification of the class.
     #[serde(flatten)]
     pub spec: ClassSpec,
+    /// The I/O ceiling for each of its volumes.
+    #[serde(default, skip_serializing_if = "Limits::is_unlimited")]
+    pub ceiling: Limits,
     /// Number of volumes created from the class.
     pub volumes: u64,
     /// Catalogue revision of its last change.

@@ -10,6 +10,13 @@ use utoipa::ToSchema;
 #[serde(transparent)]
 pub struct Secret(pub String);
 
+impl Secret {
+    /// Whether a restore of the catalogue has left this secret empty.
+    pub fn is_withheld(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("[redacted]")
@@ -19,7 +26,6 @@ impl fmt::Debug for Secret {
 /// An S3 access key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct AccessKey {
     /// The access key ID.
     pub access_key_id: Secret,
@@ -33,7 +39,6 @@ pub struct AccessKey {
 /// Request to create a remote. The storage nodes test it first, and initialize it if it is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct RemoteSpec {
     /// Remote name.
     pub name: String,
@@ -74,7 +79,6 @@ pub struct RemoteSpec {
 /// Request to change a remote. Absent fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct RemoteChange {
     /// A new access key. The storage nodes test it first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -105,9 +109,19 @@ pub struct RemoteChange {
     pub virtual_hosted: Option<bool>,
 }
 
+/// Request to give a tenant the backups that another tenant of its name has made.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HandOver {
+    /// The tenant that gets them, and a grant of the remote.
+    pub tenant: String,
+    /// One of the backups, as `VOLUME@BACKUP`. Needed if several tenants have had the name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub like: Option<String>,
+}
+
 /// A remote. A tenant sees only the remotes that were granted to it, without their location.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Remote {
     /// Remote name.
     pub name: String,

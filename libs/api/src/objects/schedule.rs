@@ -8,12 +8,14 @@ use utoipa::ToSchema;
 
 /// The volume property that adds a volume to the schedule with the given name, whatever that schedule's target is.
 pub const SCHEDULE_PROPERTY: &str = "stor/schedule";
+/// The property of a copy that has inherited its class, with the name of its source. Under any other name, the volume
+/// is left out of the schedules of that class.
+pub const COPY_OF_PROPERTY: &str = "stor/copy-of";
 
 /// Request to create a schedule. It needs exactly one of `volume`, `class`, `selector` and `catalogue`, and at
 /// least one retention rule. A snapshot or backup is kept if any rule selects it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ScheduleSpec {
     /// Schedule name, of at most 49 characters.
     pub name: String,
@@ -56,9 +58,9 @@ pub struct ScheduleSpec {
     /// Take the snapshots of all volumes at one instant.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub group: bool,
-    /// Verify the backups of every Nth run. 0 means never.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub verify_every: u16,
+    /// Verify the backups of every Nth run. 0 means never. Default: the number of runs in a month.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify_every: Option<u16>,
     /// Read and upload all data in every Nth run. 0 means never.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub full_every: u16,
@@ -87,7 +89,6 @@ fn is_zero(count: &u16) -> bool {
 /// applies the new retention rules to them after its next run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ScheduleChange {
     /// When to run: minute, hour, day of the month, month and weekday.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -135,7 +136,6 @@ pub struct ScheduleChange {
 
 /// A run of a schedule that was started on request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ScheduleRun {
     /// Schedule name.
     pub schedule: String,
@@ -152,7 +152,6 @@ pub struct ScheduleRun {
 
 /// A snapshot schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Schedule {
     /// Schedule name.
     pub name: String,
@@ -189,8 +188,7 @@ pub struct Schedule {
     /// Start no runs, except those that are requested.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// State of the runs. It is `ready` for an idle schedule that is `paused` or has no `volumes`.
-    #[serde(serialize_with = "released_state")]
+    /// State of the runs.
     pub state: ScheduleState,
     /// Planned time of the latest run. Absent before the first run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -218,26 +216,7 @@ pub struct Schedule {
     pub revision: u64,
 }
 
-/// Clients of release 0.2.0 reject a response with a state that they do not know.
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn released_state<S: serde::Serializer>(state: &ScheduleState, serializer: S) -> Result<S::Ok, S::Error> {
-    match state {
-        ScheduleState::Paused | ScheduleState::Empty => ScheduleState::Ready,
-        other => *other,
-    }
-    .serialize(serializer)
-}
-
 impl Schedule {
-    /// The state to show, which tells a paused or empty schedule from one that is ready.
-    pub fn effective_state(&self) -> ScheduleState {
-        match self.state {
-            ScheduleState::Ready if self.paused => ScheduleState::Paused,
-            ScheduleState::Ready if self.volumes == 0 && !self.target.catalogue => ScheduleState::Empty,
-            other => other,
-        }
-    }
-
     /// The retention rules as text, such as `last 3, 7 daily`.
     pub fn describe_retention(&self) -> String {
         let periods = [
@@ -256,7 +235,6 @@ impl Schedule {
 
 /// The volumes of a schedule. Exactly one field is present.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ScheduleTarget {
     /// The volume with this name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -293,7 +271,6 @@ impl fmt::Display for ScheduleTarget {
 /// State of a schedule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum ScheduleState {
     /// The schedule waits for its next run.
     #[default]
@@ -304,11 +281,9 @@ pub enum ScheduleState {
     Missed,
     /// The latest snapshot of at least one volume failed.
     Failed,
-    /// The schedule is paused. See [`Schedule::effective_state`].
-    #[serde(skip_deserializing)]
+    /// The schedule is paused.
     Paused,
-    /// No volume matches. See [`Schedule::effective_state`].
-    #[serde(skip_deserializing)]
+    /// No volume matches.
     Empty,
 }
 
@@ -328,7 +303,6 @@ impl ScheduleState {
 
 /// A volume whose latest scheduled snapshot failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ScheduleFailure {
     /// Volume name.
     pub volume: String,

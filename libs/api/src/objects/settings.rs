@@ -13,9 +13,8 @@ pub const DEFAULT_REQUEST_TIMEOUT_MS: u32 = 10_000;
 /// Request to change a class. Absent fields are not changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ClassChange {
-    /// Number of replicas. 0 selects the default (2).
+    /// Number of replicas. 0 selects the default: 3 if three storage nodes can hold them, and otherwise 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
     /// Pool in which replicas are placed. Empty: any pool.
@@ -66,9 +65,15 @@ pub struct ClassChange {
     /// Whether a replica moves to the node that uses the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locality: Option<Locality>,
-    /// Seconds for which a volume that is deleted from now on stays in the trash. 0 deletes it at once.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub keep_deleted_seconds: Option<u64>,
+    /// Seconds for which a volume that is deleted from now on stays in the trash. 0 deletes it at once, and null
+    /// selects the default trash.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
+    #[schema(value_type = Option<u64>)]
+    pub keep_deleted_seconds: Option<Option<u64>>,
 }
 
 /// Wraps a field that is present in `Some`, which distinguishes null from an absent field.
@@ -93,6 +98,12 @@ impl ClassChange {
             spread: text(&self.spread, spec.spread),
             together: text(&self.together, spec.together),
             scrub_days: self.scrub_days.unwrap_or(spec.scrub_days),
+            sector_size: self.sector_size.or(spec.sector_size),
+            silence_timeout_ms: self.silence_timeout_ms.unwrap_or(spec.silence_timeout_ms),
+            request_timeout_ms: self.request_timeout_ms.unwrap_or(spec.request_timeout_ms),
+            locality: self.locality.or(spec.locality),
+            checksums: self.checksums.or(spec.checksums),
+            keep_deleted_seconds: self.keep_deleted_seconds.unwrap_or(spec.keep_deleted_seconds),
         }
     }
 }
@@ -100,7 +111,6 @@ impl ClassChange {
 /// Request to change the number of replicas of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ReplicaCountChange {
     /// Number of replicas, 1 to 8.
     pub replicas: u8,
@@ -108,14 +118,4 @@ pub struct ReplicaCountChange {
     /// the count. A higher minimum takes effect when all replicas are in sync.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_in_sync: Option<u8>,
-}
-
-impl ReplicaCountChange {
-    /// A request for `replicas` replicas that names no minimum.
-    pub fn new(replicas: u8) -> Self {
-        Self {
-            replicas,
-            min_in_sync: None,
-        }
-    }
 }

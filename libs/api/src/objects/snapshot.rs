@@ -21,6 +21,9 @@ pub struct SnapshotSpec {
 pub struct SnapshotsSpec {
     /// 1 to 64 snapshots, each of a different volume.
     pub snapshots: Vec<SnapshotSpec>,
+    /// Freeze the mounted file system of each volume. The snapshots fail if one cannot be frozen.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub freeze: bool,
 }
 
 /// Request to create a volume from a snapshot. The first replicas are created where the snapshot is stored,
@@ -34,43 +37,8 @@ pub struct RestoreSpec {
     /// Size in bytes, rounded up to a multiple of 4096. The default and minimum is the size of the source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
-    /// Class that provides defaults for absent fields.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub class: Option<String>,
-    /// Number of replicas. Default: the value of the class, or else the replica count of the source volume.
-    #[serde(default)]
-    pub replicas: Option<u8>,
-    /// Pool in which replicas are placed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pool: Option<String>,
-    /// Tags that the pool must have.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub tags: Vec<String>,
-    /// Anti-affinity: a node property whose value must differ for every replica.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub spread: Option<String>,
-    /// Affinity: a node property whose value must be the same for all replicas.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub together: Option<String>,
-    /// Minimum number of in-sync replicas. Default: 1, or 2 with 3 or more replicas.
-    #[serde(default)]
-    pub min_in_sync: Option<u8>,
-}
-
-/// Request to create a volume from a snapshot. The first replicas are created where the snapshot is stored,
-/// and stay there if the placement rules allow it. Otherwise they are replaced as soon as new replicas
-/// elsewhere are in sync. Repeating the request with the same values returns the same volume.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(as = RestoreSpec)]
-#[non_exhaustive]
-pub struct RestoreRequest {
-    /// Name of the new volume.
-    pub name: String,
-    /// Size in bytes, rounded up to a multiple of 4096. The default and minimum is the size of the source.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub size_bytes: Option<u64>,
-    /// Class that provides defaults for absent fields.
+    /// Class that provides defaults for absent fields. If absent, the volume inherits the class, the placement rules
+    /// and the time in the trash of its source, and joins no schedule of that class. If empty, it inherits nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,
     /// Number of replicas. Default: the value of the class, or else the replica count of the source volume.
@@ -100,42 +68,6 @@ pub struct RestoreRequest {
     /// change them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub properties: BTreeMap<String, String>,
-}
-
-impl From<RestoreSpec> for RestoreRequest {
-    fn from(spec: RestoreSpec) -> Self {
-        Self {
-            name: spec.name,
-            size_bytes: spec.size_bytes,
-            class: spec.class,
-            replicas: spec.replicas,
-            pool: spec.pool,
-            tags: spec.tags,
-            spread: spec.spread,
-            together: spec.together,
-            min_in_sync: spec.min_in_sync,
-            nodes: Vec::new(),
-            properties: BTreeMap::new(),
-        }
-    }
-}
-
-impl RestoreRequest {
-    /// Splits the request into the fields that every release accepts, and its nodes.
-    pub fn into_parts(self) -> (RestoreSpec, Vec<String>) {
-        let spec = RestoreSpec {
-            name: self.name,
-            size_bytes: self.size_bytes,
-            class: self.class,
-            replicas: self.replicas,
-            pool: self.pool,
-            tags: self.tags,
-            spread: self.spread,
-            together: self.together,
-            min_in_sync: self.min_in_sync,
-        };
-        (spec, self.nodes)
-    }
 }
 
 /// One page of the allocated extents of a snapshot, or of the extents that differ from an earlier snapshot.
@@ -244,4 +176,30 @@ pub struct Snapshot {
     pub wanted_copies: u64,
     /// Catalogue revision of its last change.
     pub revision: u64,
+    /// Absent if no freeze was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub freeze: Option<SnapshotFreeze>,
+}
+
+/// The result of the request to freeze a file system for a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum SnapshotFreeze {
+    /// The snapshot is not ready.
+    Requested,
+    /// The file system was frozen while the snapshot was taken.
+    Frozen,
+    /// No node with a writable attachment had mounted the volume. The snapshot is crash-consistent.
+    Skipped,
+}
+
+impl SnapshotFreeze {
+    /// The result as a phrase for users.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Requested => "freeze requested",
+            Self::Frozen => "file system frozen",
+            Self::Skipped => "not frozen: no writable file system was mounted",
+        }
+    }
 }

@@ -10,7 +10,6 @@ use super::Secret;
 /// The protocol of a target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum TargetProtocol {
     /// SCSI over TCP.
     #[default]
@@ -40,7 +39,6 @@ impl TargetProtocol {
 /// Request to create a target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct TargetSpec {
     /// Target name.
     pub name: String,
@@ -66,7 +64,6 @@ pub struct TargetSpec {
 /// Request to change a target. Absent fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct TargetChange {
     /// Initiators to add.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -88,7 +85,6 @@ pub struct TargetChange {
 /// Request to move a target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct TargetMove {
     /// The new gateway.
     pub node: String,
@@ -96,7 +92,6 @@ pub struct TargetMove {
 
 /// The secrets with which the initiators of a target authenticate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct TargetSecrets {
     /// The secret of each initiator. Empty for a target without authentication.
     pub secrets: BTreeMap<String, Secret>,
@@ -105,7 +100,6 @@ pub struct TargetSecrets {
 /// The state of a target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum TargetState {
     /// It has never been served. If its first gateway fails, it is deleted with an event that gives the reason.
     #[default]
@@ -148,7 +142,6 @@ impl TargetState {
 
 /// A volume that one gateway at a time exports at a floating address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Target {
     /// Target name.
     pub name: String,
@@ -186,7 +179,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// The commands that connect a Linux host. No valid name or secret needs quoting.
+    /// The commands that connect a Linux host. No valid name or secret needs quoting. The secret passes only through
+    /// `echo`, which is part of the shell, because other users can read the arguments of a program.
     pub fn connect_commands(&self, initiator: &str, secret: &str) -> Vec<String> {
         let (name, port) = (&self.qualified_name, self.port);
         let ip = self.address.split('/').next().unwrap_or_default();
@@ -208,22 +202,27 @@ impl Target {
                 if self.authentication {
                     lines.push(format!(
                         "{node} -o update -n node.session.auth.authmethod -v CHAP \
-                         -n node.session.auth.username -v {initiator} -n node.session.auth.password -v {secret}"
+                         -n node.session.auth.username -v {initiator} -n node.session.auth.password -v unset"
+                    ));
+                    // `iscsiadm` takes a value only as an argument. Distributions keep its records in either place.
+                    lines.push(format!(
+                        "echo 's|password = unset|password = {secret}|' | \
+                         sed -i -f - $(find /etc/iscsi /var/lib/iscsi -type f -path '*/nodes/{name}/*' 2>/dev/null)"
                     ));
                 }
                 lines.push(format!("{node} --login"));
                 lines
             }
-            TargetProtocol::NvmeTcp => {
-                let mut line = format!(
-                    "nvme connect -t tcp -a {ip} -s {port} -n {name} --hostnqn={initiator} --reconnect-delay=2 \
-                     --ctrl-loss-tmo=-1"
-                );
-                if self.authentication {
-                    line.extend([" --dhchap-secret=", secret]);
-                }
-                vec![line]
-            }
+            // `nvme connect` writes the same, but takes the secret only as an argument.
+            TargetProtocol::NvmeTcp if self.authentication => vec![format!(
+                "echo transport=tcp,traddr={ip},trsvcid={port},nqn={name},hostnqn={initiator},\
+                 hostid=$(cat /etc/nvme/hostid),reconnect_delay=2,ctrl_loss_tmo=-1,dhchap_secret={secret} \
+                 >/dev/nvme-fabrics"
+            )],
+            TargetProtocol::NvmeTcp => vec![format!(
+                "nvme connect -t tcp -a {ip} -s {port} -n {name} --hostnqn={initiator} --reconnect-delay=2 \
+                 --ctrl-loss-tmo=-1"
+            )],
         }
     }
 

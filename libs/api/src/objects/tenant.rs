@@ -74,33 +74,7 @@ pub struct Tenant {
     pub created: String,
     /// Catalogue revision of its last change.
     pub revision: u64,
-}
-
-/// A tenant with its quotas and usage.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Tenant)]
-#[non_exhaustive]
-pub struct TenantDetails {
-    /// The fields that every release reports.
-    #[serde(flatten)]
-    #[schema(inline)]
-    pub tenant: Tenant,
     /// The I/O ceiling for each of its volumes.
     #[serde(default, skip_serializing_if = "Limits::is_unlimited")]
     pub ceiling: Limits,
-}
-
-impl TenantDetails {
-    /// Adds the I/O ceiling to a tenant.
-    pub fn new(tenant: Tenant, ceiling: Limits) -> Self {
-        Self { tenant, ceiling }
-    }
-}
-
-impl std::ops::Deref for TenantDetails {
-    type Target = Tenant;
-
-    fn deref(&self) -> &Tenant {
-        &self.tenant
-    }
 }

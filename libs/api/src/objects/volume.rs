@@ -5,8 +5,17 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::{ChecksumStatus, Checksums, DeletedVolume, LastBackup, LocalityStatus};
+
+/// The sector size of a volume that requests none.
+pub const DEFAULT_SECTOR_SIZE: u32 = 4096;
+
+fn default_sector_size() -> u32 {
+    DEFAULT_SECTOR_SIZE
+}
+
 /// Request to create a volume. Repeating the request with the same values returns the same volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeSpec {
     /// Volume name.
@@ -42,6 +51,23 @@ pub struct VolumeSpec {
     /// The tenant that owns the volume. Default: the tenant of the caller's token, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
+    /// Logical sector size in bytes, 512 or 4096. Default: the value of the class, or else 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
+    /// Encrypts the volume: its data key, wrapped by the client. A repeated request keeps the first one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_key: Option<String>,
+    /// Places the replicas only on these nodes, at most 4096. A name of no storage node has no effect. Applies
+    /// only at creation and is not stored with the volume. Default: any node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
+    /// Checksums at rest. Default: the value of the class, or else on if the whole cluster supports them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<Checksums>,
+    /// The first properties of the volume, other than those that begin with `stor/`. A repeated request does not
+    /// change them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub properties: BTreeMap<String, String>,
 }
 
 /// Lifecycle state and health of a volume.
@@ -376,7 +402,7 @@ pub struct Counters {
     pub held_p99_us: u64,
 }
 
-/// A replicated block device.
+/// A volume.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Volume {
     /// Volume name.
@@ -424,9 +450,132 @@ pub struct Volume {
     pub created: String,
     /// Catalogue revision of its last change.
     pub revision: u64,
+    /// Logical sector size in bytes.
+    #[serde(default = "default_sector_size")]
+    pub sector_size: u32,
+    /// Whether the volume is encrypted.
+    #[serde(default)]
+    pub encrypted: bool,
+    /// The data key, wrapped with a key that the cluster does not have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_key: Option<String>,
+    /// The attached, online nodes on which the device is open. Nodes report the use of a device only if the
+    /// volume has the property `stor/drbd-name`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub open_on: Vec<String>,
+    /// The attached, online nodes on which the device is not open. The use on a node in neither list is unknown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub idle_on: Vec<String>,
+    /// The attached, offline nodes whose engine still runs, and whose device may be open.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offline_running: Vec<String>,
+    /// The nodes of `offline_running` from which the replicas have received a write in the last 30 s.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offline_writing: Vec<String>,
+    /// The attached, offline nodes that do not use the volume: the engine is gone or cut off, or the device was
+    /// idle and nothing is written. The use on a node in none of these lists is unknown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offline_unused: Vec<String>,
+    /// The attached, online nodes on which the device has yet to grow to the volume's size.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub growing_on: Vec<String>,
+    /// Whether the volume was deleted and is kept only for its snapshots.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retired: bool,
+    /// Whether the volume is protected against deletion and rollback.
+    #[serde(default)]
+    pub protected: bool,
+    /// The checksums and the known damage.
+    #[serde(default)]
+    pub checksums: ChecksumStatus,
+    /// Whether the volume has a replica where it is used. Absent if its data locality is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locality: Option<LocalityStatus>,
+    /// The newest good backup. Absent if the cluster knows of none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<LastBackup>,
+    /// Names of the schedules that cover the volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<String>,
+    /// Whether the volume is the standby of a mirror. It cannot be attached until it is promoted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
+    /// Whether a restore in place has begun and not succeeded. The volume cannot be attached meanwhile.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore_incomplete: bool,
+    /// The limits in force: the lowest of `limits` and the ceilings of the tenant and the class. Absent if no
+    /// ceiling applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub effective_limits: Option<Limits>,
+    /// The placement rules that were given for the volume itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rules: Option<PlacementRules>,
+    /// The settings of its class that have changed since the volume got them, such as `replicas` or `pool`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outdated_rules: Vec<String>,
+    /// The iSCSI or NVMe/TCP target that exports the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// Present if the volume is in the trash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted: Option<DeletedVolume>,
+    /// The names that the volume had before, oldest first. Its earlier backups are stored under them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_names: Vec<String>,
+    /// What its rollbacks have overwritten and the trash still keeps, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overwritten: Vec<super::OverwrittenContent>,
 }
 
-/// Request to adopt a volume from its replicas, after the catalogue was restored from an old backup.
+impl Volume {
+    /// The reason and the remedy if a mirror or a restore in place keeps the volume from being attached.
+    pub fn attach_obstacle(&self) -> Option<(String, String)> {
+        let name = &self.name;
+        if self.standby {
+            return Some((
+                format!("volume {name} is the standby of a mirror"),
+                format!("run `storctl mirror promote {name}`, or use a clone"),
+            ));
+        }
+        self.restore_incomplete.then(|| {
+            (
+                format!("the restore into volume {name} is incomplete"),
+                "wait for the restore, repeat it, or roll back to the snapshot before-restore-TIME"
+                    .to_owned(),
+            )
+        })
+    }
+}
+
+/// The placement rules of a volume, without those of its class.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PlacementRules {
+    /// Pool in which replicas are placed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// Tags that a pool must have.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
+    /// A node property whose value must differ for every replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spread: Option<String>,
+    /// A node property whose value must be the same for all replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub together: Option<String>,
+}
+
+/// Request to replace the wrapped key of an encrypted volume. Both values must wrap the same data key, which the
+/// cluster cannot check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Rekey {
+    /// The volume's current wrapped key.
+    pub old_wrapped_key: String,
+    /// The new wrapped key.
+    pub new_wrapped_key: String,
+}
+
+/// Request to adopt a volume from its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeAdoption {
@@ -440,28 +589,12 @@ pub struct VolumeAdoption {
     /// Tenant for a volume that is not in the catalogue. Default: no tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-}
-
-/// The placement decision for one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PlacementVerdict {
-    /// Node name.
-    pub node: String,
-    /// The pool considered on the node. Empty if the node has none.
-    pub pool: String,
-    /// Whether the node receives a replica.
-    pub chosen: bool,
-    /// Description of the first rule that excluded the node. Empty if the node was chosen.
-    pub reason: String,
-}
-
-/// The result of a dry run (`?dry_run=true`).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Plan {
-    /// The steps that the request would perform, one line each.
-    pub steps: Vec<String>,
-    /// The placement decision for every node. Empty if the request places no replicas.
-    pub placement: Vec<PlacementVerdict>,
+    /// Sector size of a volume that is not in the catalogue. Default: what its replicas record, or else 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
+    /// Wrapped key of an encrypted volume. Default: what its replicas record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_key: Option<String>,
 }
 
 /// The result of a forced volume deletion.

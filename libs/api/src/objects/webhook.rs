@@ -8,7 +8,6 @@ use super::{Secret, Severity};
 /// Request to create a webhook.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct WebhookSpec {
     /// Webhook name.
     pub name: String,
@@ -30,7 +29,6 @@ pub struct WebhookSpec {
 /// The form of a webhook's messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum WebhookFormat {
     /// The fields `type`, `timestamp`, `text` and `data`.
     #[default]
@@ -42,7 +40,7 @@ pub enum WebhookFormat {
 }
 
 impl WebhookFormat {
-    /// Whether this is the only format of release 0.3.0.
+    /// Whether this is the default format.
     pub fn is_standard(&self) -> bool {
         *self == Self::Standard
     }
@@ -50,7 +48,6 @@ impl WebhookFormat {
 
 /// A webhook, without its secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Webhook {
     /// Webhook name.
     pub name: String,
@@ -84,7 +81,6 @@ impl Webhook {
 
 /// The result of an attempt to deliver a message.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct WebhookDelivery {
     /// When the attempt started.
     pub time: String,

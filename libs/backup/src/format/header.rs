@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::keys::{self, Keys};
-use super::{from_hex, to_hex};
 use crate::error::{Error, ErrorKind, Result};
 use crate::settings::Secret;
 
@@ -44,7 +43,7 @@ fn damaged() -> Error {
 impl Encryption {
     fn wrapping_key(&self, passphrase: &Secret) -> Result<[u8; 32]> {
         let params = Params::new(self.memory_kib, self.iterations, 1, None).map_err(|_| damaged())?;
-        let salt = from_hex(&self.salt).ok_or_else(damaged)?;
+        let salt = hex::decode(&self.salt).map_err(|_| damaged())?;
         let mut key = [0; 32];
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
             .hash_password_into(passphrase.0.as_bytes(), &salt, &mut key)
@@ -68,11 +67,11 @@ impl Header {
                 kdf: KDF.to_owned(),
                 memory_kib: MEMORY_KIB,
                 iterations: ITERATIONS,
-                salt: to_hex(&keys::random::<16>()?),
+                salt: hex::encode(keys::random::<16>()?),
                 wrapped_key: String::new(),
             });
             let wrapped = keys::encrypt(&encryption.wrapping_key(passphrase)?, master.to_vec())?;
-            encryption.wrapped_key = to_hex(&wrapped);
+            encryption.wrapped_key = hex::encode(wrapped);
             keys = Keys::derive(&master);
         }
         Ok((serde_json::to_vec_pretty(&header).map_err(Error::local)?, keys))
@@ -114,7 +113,7 @@ impl Header {
                 "the repository is encrypted, but no passphrase was given",
             )),
             (Some(encryption), Some(passphrase)) => {
-                let wrapped = from_hex(&encryption.wrapped_key).ok_or_else(damaged)?;
+                let wrapped = hex::decode(&encryption.wrapped_key).map_err(|_| damaged())?;
                 let master = keys::decrypt(&encryption.wrapping_key(passphrase)?, wrapped);
                 Ok(Keys::derive(
                     &master.ok_or_else(|| refused("the passphrase is wrong"))?,

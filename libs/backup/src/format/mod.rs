@@ -9,8 +9,6 @@ pub(crate) mod names;
 pub(crate) mod page;
 pub(crate) mod records;
 
-use std::fmt::Write as _;
-
 /// The unit of deduplication in bytes. A write to the volume makes the next backup store its whole chunk.
 pub const CHUNK_SIZE: u64 = CHUNK_BYTES as u64;
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
@@ -25,17 +23,4 @@ pub(crate) type BlobId = [u8; 32];
 /// Returns the length of the chunk at `offset` in a volume of `size` bytes.
 pub(crate) fn chunk_length(offset: u64, size: u64) -> usize {
     usize::try_from(size.saturating_sub(offset)).map_or(CHUNK_BYTES, |rest| rest.min(CHUNK_BYTES))
-}
-
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").ok();
-        text
-    })
-}
-
-pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
-    text.as_bytes().chunks(2).map(byte).collect()
 }

@@ -100,8 +100,8 @@ pub(super) const CLASS: &[Setting] = &[
         .required()
         .form("", "Name", "gold"),
     setting("replicas", REPLICAS)
-        .or("2")
-        .form("--replicas", "Replicas", "2"),
+        .kept()
+        .form("--replicas", "Replicas", "3, or 2 in a small cluster"),
     setting("pool", Checked(name::pool_name)).form("--pool", "Pool", "any"),
     setting("tags", Set)
         .form("--tag", "Pool tags", "none")
@@ -137,10 +137,11 @@ pub(super) const CLASS: &[Setting] = &[
         .or("10000"),
     setting("keep_deleted", KeepDeleted)
         .at("keep_deleted_seconds")
+        .or("null")
         .form(
             "--keep-deleted",
             "Keep deleted volumes in the trash for",
-            "no time; for example 7d",
+            "7d while there is room; 0 for no time",
         ),
     MAX_IOPS,
     MAX_BANDWIDTH,
@@ -223,7 +224,11 @@ pub(super) const SCHEDULE: &[Setting] = &[
         .form("--keep-monthly", "Monthly to keep", "0"),
     setting("freeze", Flag).form("--freeze", "Freeze mounted file systems", ""),
     setting("group", Flag).form("--group", "Capture all volumes at one instant", ""),
-    setting("verify_every", SHORT).form("--verify-every", "Verify the backups of every Nth run", "never"),
+    setting("verify_every", SHORT).kept().form(
+        "--verify-every",
+        "Verify the backups of every Nth run",
+        "once a month; 0 for never",
+    ),
     setting("full_every", SHORT).form("--full-every", "Read all data in every Nth run", "never"),
     setting("paused", Flag),
 ];

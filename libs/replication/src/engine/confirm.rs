@@ -49,8 +49,6 @@ pub(super) struct Confirmation {
     disputed: Option<u64>,
     /// The last step has confirmed nothing but a hole.
     is_in_hole: bool,
-    /// A replica has rejected the confirmation of a hole, as those before release 0.5.0 do.
-    pub(super) must_survey_holes: bool,
     pub(super) due: Option<Time>,
 }
 
@@ -106,7 +104,7 @@ impl<P: Payload> Engine<P> {
             state.disputed = state.disputed.filter(|_| state.cursor.is_some());
             let cursor = *state.cursor.get_or_insert(0);
             let from = cursor - cursor % BLOCK;
-            let asks_for_holes = std::mem::take(&mut state.is_in_hole) && !state.must_survey_holes;
+            let asks_for_holes = std::mem::take(&mut state.is_in_hole);
             let limit = if asks_for_holes {
                 extents::MAX_RANGE
             } else {

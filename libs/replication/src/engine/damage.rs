@@ -84,6 +84,9 @@ impl<P> Search<P> {
 pub(super) enum Step<P> {
     /// Use this answer. The listed replicas have other data, which is not verified.
     Take(Answer<P>, Vec<ReplicaId>),
+    /// The replicas differ in this sector although no write to it was interrupted, and none can verify its data. The
+    /// answer is that of the best source, which is only a guess.
+    Disputed(Answer<P>),
     /// Read the same part from this replica too.
     Ask(ReplicaId),
     /// Start again when a disconnected replica has returned or was removed.
@@ -161,6 +164,7 @@ impl<P: Payload> Engine<P> {
             Some(_) => Step::Wait,
             // Each replica may verify other sectors of the part.
             None if (differ || search.failed != 0) && search.narrow(whole) => Step::Narrowed,
+            None if differ && !divergent => Step::Disputed(search.answers.swap_remove(0)),
             None => Step::Take(search.answers.swap_remove(0), Vec::new()),
         }
     }

@@ -269,7 +269,6 @@ impl<P: Payload> Engine<P> {
             Status::Invalid | Status::MediaError if let Purpose::Digest(number) = sent.purpose => {
                 self.on_digest_rejected(now, number, out);
             }
-            Status::Invalid if sent.purpose == Purpose::Confirm => self.confirmation.must_survey_holes = true,
             // The repair job copies instead, and the confirmation is repeated.
             Status::Invalid | Status::MediaError
                 if matches!(

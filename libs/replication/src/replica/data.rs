@@ -67,7 +67,6 @@ impl<P: Payload> Replica<P> {
             | Kind::StoreView
             | Kind::OpenCopy
             | Kind::CopyDigests
-            | Kind::CopyRead
             | Kind::CopyInspect
             | Kind::CopySkipHole
             | Kind::Echo

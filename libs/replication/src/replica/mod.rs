@@ -19,6 +19,7 @@ mod checksums;
 mod data;
 mod event;
 mod maps;
+mod seal;
 mod session;
 mod snapshot;
 mod table;
@@ -43,6 +44,7 @@ use checksums::Checksums;
 pub use event::{Command, DiskAction, DiskError, Event, SnapshotError, SnapshotProgress};
 use maps::Maps;
 pub use maps::{CorruptPage, HoldPolicy, LoadError, Metadata};
+use seal::Sealing;
 use table::Table;
 pub use table::{CacheBudget, FrozenTable};
 use verify::Outcome;
@@ -128,6 +130,7 @@ pub struct Replica<P> {
     /// A write failed for lack of space, and no free space has been found since. Not persisted: after a
     /// restart, the next write detects it again.
     full: bool,
+    sealing: Sealing,
 }
 
 impl<P: Payload> Replica<P> {
@@ -197,6 +200,7 @@ impl<P: Payload> Replica<P> {
             lease,
             growing: None,
             full: false,
+            sealing: Sealing::Nothing,
         }
     }
 
@@ -275,7 +279,10 @@ impl<P: Payload> Replica<P> {
                 authorised,
             } => self.open(conn, header, authorised, out),
             Event::Disconnected { conn } => self.disconnected(conn),
-            Event::DiskDone { op, result } => self.completed(now, op, Outcome::Io(result), out),
+            Event::DiskDone { op, result } => {
+                self.advance_seal(op, result.as_ref().err());
+                self.completed(now, op, Outcome::Io(result), out);
+            }
             Event::ExtentsFound { op, extents } => self.completed(now, op, Outcome::Extents(extents), out),
             Event::Digested {
                 op,
@@ -297,6 +304,7 @@ impl<P: Payload> Replica<P> {
                 }
             }
             Event::Closing => {
+                self.sealing = Sealing::Idleness;
                 self.maps.release_now(now);
                 self.checksums.table.iter_mut().for_each(|table| table.close(now));
             }
@@ -307,6 +315,9 @@ impl<P: Payload> Replica<P> {
         self.store_pages(now, out);
         if (self.checksums.wanted || self.checksums.table.is_some()) && !self.superblock.failed {
             self.poll_checksums(now, out);
+        }
+        if self.sealing != Sealing::Nothing {
+            self.poll_seal(now, out);
         }
     }
 

@@ -51,6 +51,7 @@ impl<P: Payload> Replica<P> {
             }
         }
         self.end_session();
+        self.break_seal();
         self.detect_cache_loss(&header);
         if self.superblock.fence != header.view.epoch {
             self.superblock.fence = header.view.epoch;

@@ -206,7 +206,7 @@ pub enum Change {
         expect: View,
         /// The replica to add.
         member: ReplicaId,
-        /// The volume size in bytes when the resync finished. `None` from older engines.
+        /// The volume size in bytes when the resync finished. `None` in old entries of the Raft log.
         #[serde(default)]
         size: Option<u64>,
     },

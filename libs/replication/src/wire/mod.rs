@@ -14,8 +14,7 @@
 //! Every message carries the volume, replica, epoch and membership version (R14). A request or response that
 //! reaches the wrong process at a reused address is therefore always rejected.
 //!
-//! Every message also carries its sender's [`Features`], so both sides know after the first exchange what
-//! they may send.
+//! Every message also carries its sender's [`FEATURES`], so the first one shows a peer that is too old.
 
 pub mod payloads;
 
@@ -34,9 +33,15 @@ use crate::range::{ByteRange, MAX_REQUEST, SECTOR};
 
 /// Size of a header in bytes.
 pub const HEADER: usize = 80;
-/// Version of the header layout. Extensions use [`Features`] instead. A peer with a different version is
+/// Version of the header layout. Extensions use [`FEATURES`] instead. A peer with a different version is
 /// rejected with [`WireError::Version`].
 pub const VERSION: u8 = 1;
+/// The feature bits of this release and of the previous one, which tests each of them. A peer that lacks one is
+/// rejected with [`WireError::TooOld`]. A bit is never reused.
+///
+/// An unknown kind, flag or status closes the connection, so each new one needs a bit and is sent only to a peer
+/// that has announced it.
+pub const FEATURES: u16 = 0x200f;
 /// Maximum payload size in bytes, equal to the largest write.
 pub const MAX_PAYLOAD: u32 = MAX_REQUEST;
 /// Response payload for a [`Kind::Snapshot`] whose content is fixed but not yet completely copied.
@@ -87,7 +92,7 @@ macro_rules! codes {
 }
 
 codes!(
-    /// The type of a request.
+    /// The type of a request. The value 26 is retired.
     Kind(u8) {
         /// Fences older epochs and requests a promise to serve the epoch in the header (R4). The payload is
         /// the attach token (R14), at most [`MAX_TOKEN_SIZE`] bytes. The response carries an
@@ -139,14 +144,11 @@ codes!(
         /// Returns the block digests for `length` bytes at `offset` of the opened snapshot replica,
         /// [`DIGEST`] bytes each. The digest of a zero block is all zeroes.
         CopyDigests = 25,
-        /// Reads `length` bytes at `offset` of the opened snapshot replica.
-        CopyRead = 26,
         /// Skips the hole at `offset` of the opened snapshot replica. Everything from there to the `offset`
-        /// of the response reads as zeroes. Needs [`Features::COPY_SKIP_HOLE`].
+        /// of the response reads as zeroes.
         CopySkipHole = 27,
         /// Reads `length` bytes at `offset` of the opened snapshot replica, even if they are damaged. The response
-        /// carries the data, and then one [`crate::checksum::Verdict`] byte for each sector. Needs
-        /// [`Features::COPY_INSPECT`].
+        /// carries the data, and then one [`crate::checksum::Verdict`] byte for each sector.
         CopyInspect = 28,
         /// Sent by a secondary attachment to have this node relay its requests to the primary engine, which
         /// keeps a connection to the node (H5). `offset` is the process number and `op` the attempt number;
@@ -162,8 +164,7 @@ codes!(
         /// session of a secondary and [`Kind::Close`] ends it.
         Serve = 33,
         /// Tests the network path. The payload is ignored, and the response carries `length` bytes. Both are at
-        /// most [`MAX_ECHO`]. Sent only to a node that has announced the session feature `NODE_CHECK`, because
-        /// no other message precedes it.
+        /// most [`MAX_ECHO`].
         Echo = 34,
         /// Requests the digests of `length` bytes at `offset`. The response carries a [`crate::digest`] list
         /// for the range or a prefix of it.
@@ -248,47 +249,19 @@ pub mod flags {
     pub const BACKGROUND: u16 = 1024;
     /// In the response to a `Write` or `Flush`: `offset` is the [service time](super::Header::service_time).
     pub const LOADED: u16 = 2048;
-    /// The flags that need [`super::Features::LOAD`].
-    pub const OF_LOAD: u16 = BACKGROUND | LOADED;
-    /// The flags that need [`super::Features::CHECKSUMS`].
-    pub const OF_CHECKSUMS: u16 = CHECKSUMS | UNCONFIRMED | VERIFIED | UNVERIFIED | DAMAGED;
     /// All defined flags.
-    pub const ALL: u16 = REPLY | FUA | IN_SYNC | DISCARD | AUTHORITATIVE | OF_CHECKSUMS | OF_LOAD;
-}
-
-/// A set of data protocol features. A bit is never reused.
-///
-/// An unknown kind, flag or status closes the connection, so each new one needs a feature and is sent only to
-/// a peer that has announced it. Release 0.1.0 ignores the field and sends zero.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Features(u16);
-
-impl Features {
-    /// The peer announces its features.
-    pub const NEGOTIATION: Self = Self(1);
-
-    /// The peer accepts [`flags::OF_CHECKSUMS`]. A driver removes them from messages to any other peer.
-    pub const CHECKSUMS: Self = Self(2);
-    /// The peer handles [`Kind::CopyInspect`].
-    pub const COPY_INSPECT: Self = Self(4);
-    /// The peer accepts [`flags::OF_LOAD`]. A driver removes them from messages to any other peer.
-    pub const LOAD: Self = Self(8);
-    /// The peer handles [`Kind::CopySkipHole`].
-    pub const COPY_SKIP_HOLE: Self = Self(1 << 13);
-
-    /// Every feature of this version.
-    pub const SUPPORTED: Self = Self(
-        Self::NEGOTIATION.0
-            | Self::CHECKSUMS.0
-            | Self::COPY_INSPECT.0
-            | Self::LOAD.0
-            | Self::COPY_SKIP_HOLE.0,
-    );
-
-    /// Whether all of `features` are in the set.
-    pub fn contains(self, features: Self) -> bool {
-        self.0 & features.0 == features.0
-    }
+    pub const ALL: u16 = REPLY
+        | FUA
+        | IN_SYNC
+        | DISCARD
+        | AUTHORITATIVE
+        | CHECKSUMS
+        | UNCONFIRMED
+        | VERIFIED
+        | UNVERIFIED
+        | DAMAGED
+        | BACKGROUND
+        | LOADED;
 }
 
 /// The decoded header of a message.
@@ -341,8 +314,7 @@ impl Header {
     }
 
     /// Builds a progress notice (L1): the message `op` is being transferred. With `op` zero, the replica's requests
-    /// wait for their turn on a disk that works. Every release takes it for a late response, which shows only that
-    /// the peer is alive.
+    /// wait for their turn on a disk that works.
     pub fn progress_notice(volume: VolumeId, replica: ReplicaId, op: OpId) -> Self {
         Self {
             kind: Kind::Ping,
@@ -400,7 +372,7 @@ impl Header {
             payload: U32::new(payload),
             replica: U32::new(self.replica.0),
             status: U16::new(self.status as u16),
-            features: U16::new(Features::SUPPORTED.0),
+            features: U16::new(FEATURES),
             payload_crc: U32::new(payload_crc),
             header_crc: U32::ZERO,
         };
@@ -420,8 +392,6 @@ pub struct Framed {
     pub payload: u32,
     /// The CRC32C of the payload.
     pub payload_crc: u32,
-    /// The features that the sender and this version share.
-    pub features: Features,
 }
 
 /// The reason why received bytes are not a valid message. The connection must be closed.
@@ -433,6 +403,9 @@ pub enum WireError {
     /// The peer uses a different protocol version.
     #[error("unsupported protocol version {0}, expected {VERSION}")]
     Version(u8),
+    /// The peer announces these features, which lack some of [`FEATURES`].
+    #[error("the peer's release is too old: it has the features {0:#06x}, but needs {FEATURES:#06x}")]
+    TooOld(u16),
     /// The header was corrupted in transit.
     #[error("header checksum mismatch: received {found:#010x}, computed {computed:#010x}")]
     HeaderChecksum {
@@ -480,6 +453,9 @@ impl TryFrom<&[u8; HEADER]> for Framed {
         if raw.version != VERSION {
             return Err(WireError::Version(raw.version));
         }
+        if raw.features.get() & FEATURES != FEATURES {
+            return Err(WireError::TooOld(raw.features.get()));
+        }
         if raw.flags.get() & !flags::ALL != 0 {
             return Err(WireError::Code {
                 field: "flags",
@@ -507,7 +483,6 @@ impl TryFrom<&[u8; HEADER]> for Framed {
             header,
             payload: raw.payload.get(),
             payload_crc: raw.payload_crc.get(),
-            features: Features(raw.features.get() & Features::SUPPORTED.0),
         };
         if framed.well_formed() {
             Ok(framed)
@@ -545,7 +520,7 @@ impl Framed {
         };
         match (header.kind, header.is_reply()) {
             (Kind::Write, false) => self.payload == header.length && header.status == Status::Ok,
-            (Kind::Read | Kind::CopyRead | Kind::Echo, true) => self.payload == data,
+            (Kind::Read | Kind::Echo, true) => self.payload == data,
             (Kind::CopyInspect, true) => {
                 u64::from(self.payload) == u64::from(data) + u64::from(data) / SECTOR
             }
@@ -579,7 +554,6 @@ impl Framed {
                 | Kind::Ping
                 | Kind::Close
                 | Kind::CopyDigests
-                | Kind::CopyRead
                 | Kind::CopyInspect
                 | Kind::CopySkipHole
                 | Kind::Digest

@@ -28,7 +28,7 @@ use stor_replication::sector_runs::SectorRuns;
 use stor_replication::time::Time;
 use stor_replication::wire::payloads::{Info, Roster};
 use stor_replication::wire::{
-    Features, Framed, HEADER, Header, Kind, MAX_CONTROL, MAX_PAYLOAD, Status, WireError, crc32c, flags,
+    FEATURES, Framed, HEADER, Header, Kind, MAX_CONTROL, MAX_PAYLOAD, Status, WireError, crc32c, flags,
 };
 use uuid::Uuid;
 
@@ -46,6 +46,7 @@ fn superblock() -> Superblock {
         checksums: Mode::Off,
         damaged: SectorRuns::default(),
         log: LogBounds::default(),
+        is_sealed: false,
         size: SIZE,
         lineage: Lineage(Uuid::from_u128(0xabcd)),
         fence: Epoch(12),
@@ -302,7 +303,7 @@ proptest! {
     fn header_round_trips(header in headers(), crc in any::<u32>()) {
         let payload = payload_of(&header);
         let framed = Framed::try_from(&header.encode(payload, crc)).unwrap();
-        prop_assert_eq!(framed, Framed { header, payload, payload_crc: crc, features: Features::SUPPORTED });
+        prop_assert_eq!(framed, Framed { header, payload, payload_crc: crc });
     }
 
     #[test]
@@ -321,6 +322,7 @@ proptest! {
         if sign {
             // With a valid magic number and checksum, the decoder has to validate each remaining field.
             bytes[..4].copy_from_slice(b"StW1");
+            bytes[70..72].copy_from_slice(&FEATURES.to_le_bytes());
             let crc = crc32c(&bytes[..HEADER - 4]);
             bytes[HEADER - 4..].copy_from_slice(&crc.to_le_bytes());
         }
@@ -393,18 +395,23 @@ proptest! {
 }
 
 proptest! {
-    /// Release 0.1.0 sends no features, and a newer version may send features that this version does not
-    /// know.
+    /// A newer release may send features that this one does not know.
     #[test]
-    fn any_features_are_accepted_and_only_known_ones_are_shared(header in headers(), bits in any::<u16>()) {
-        let mut bytes = header.encode(payload_of(&header), 0);
-        bytes[70..72].copy_from_slice(&bits.to_le_bytes());
-        let crc = crc32c(&bytes[..HEADER - 4]);
-        bytes[HEADER - 4..].copy_from_slice(&crc.to_le_bytes());
-        let framed = Framed::try_from(&bytes).unwrap();
-        prop_assert_eq!(framed.header, header);
-        prop_assert_eq!(framed.features.contains(Features::NEGOTIATION), bits & 1 == 1);
-        prop_assert!(Features::SUPPORTED.contains(framed.features));
+    fn header_needs_the_features_of_the_previous_release(header in headers(), more in any::<u16>()) {
+        let encoded = header.encode(payload_of(&header), 0);
+        prop_assert_eq!(&encoded[70..72], &[0x0f, 0x20]);
+        let decode = |bits: u16| {
+            let mut bytes = encoded;
+            bytes[70..72].copy_from_slice(&bits.to_le_bytes());
+            let crc = crc32c(&bytes[..HEADER - 4]);
+            bytes[HEADER - 4..].copy_from_slice(&crc.to_le_bytes());
+            Framed::try_from(&bytes).map(|framed| framed.header)
+        };
+        prop_assert_eq!(decode(FEATURES | more), Ok(header));
+        for bit in [0, 1, 2, 3, 13] {
+            let bits = (FEATURES | more) & !(1_u16 << bit);
+            prop_assert_eq!(decode(bits), Err(WireError::TooOld(bits)));
+        }
     }
 }
 

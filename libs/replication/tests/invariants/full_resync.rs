@@ -44,7 +44,7 @@ impl FullResync {
     }
 
     /// Advances time and answers the pending requests, but not those that follow from them. The target echoes
-    /// slot requests, as release 0.1.0 does.
+    /// slot requests, which grants them.
     pub(crate) fn round(&mut self, millis: u64) {
         self.round_with(millis, |_| {});
     }

@@ -173,3 +173,23 @@ fn known_damage_outlasts_a_crash_unless_it_was_overwritten() {
         stack.settle();
     }
 }
+
+#[test]
+fn clean_restart_leaves_nothing_unconfirmed_until_the_next_crash() {
+    let mut stack = written(&[A]);
+    stack.write(1, &[5]);
+    stack.close(A);
+    stack.cut_power(A);
+    assert_eq!(stack.status(A).unconfirmed_bytes, 0);
+    stack.crash_engine();
+    stack.damage(A, 2, 99);
+    assert_eq!(
+        (stack.read(1, 1), stack.read(2, 1)),
+        (Ok(vec![5]), Err(IoError::Media))
+    );
+
+    stack.write(1, &[6]);
+    stack.restart(A);
+    assert!(stack.status(A).unconfirmed_bytes > 0);
+    assert_eq!(stack.read(1, 1), Ok(vec![6]));
+}

@@ -46,6 +46,24 @@ fn verified_data_replaces_unverified_data() {
 }
 
 #[test]
+fn replicas_that_differ_give_no_unverified_answer() {
+    for damaged in [A, B] {
+        // Zeroes match an entry that was never stored, so no replica can verify them after a restart.
+        let mut stack = written(&[A, B]);
+        stack.write(9, &[0, 10]);
+        stack.damage(damaged, 9, 99);
+        for id in [A, B] {
+            stack.restart(id);
+        }
+        stack.settle();
+        assert_eq!(stack.read(9, 1), Err(IoError::Media));
+        assert_eq!(stack.read(10, 1), Ok(vec![10]));
+        stack.write(9, &[7]);
+        assert_eq!(stack.read(9, 1), Ok(vec![7]));
+    }
+}
+
+#[test]
 fn damage_is_healed_after_all_replicas_lost_power() {
     let mut stack = written(&[A, B]);
     stack.write(9, &[9]);
@@ -92,30 +110,27 @@ fn conversion_does_not_certify_replicas_that_differ() {
 #[test]
 fn conversion_skips_only_what_is_a_hole_on_every_replica() {
     let (written, differing) = ((100 << 20) / 4096 + 5, (200 << 20) / 4096 + 7);
-    for (has_old_replicas, surveys) in [(false, 0..16), (true, 32..u64::MAX)] {
-        let mut stack = Stack::with_size(&[A, B], Mode::Off, 512 << 20);
-        stack.has_old_replicas = has_old_replicas;
-        stack.write(written, &[1]);
-        stack.damage(A, differing, 99);
-        for id in [A, B] {
-            stack.node(id).disk.has_exact_holes = true;
-            stack.tell(id, Event::Checksums(true));
-        }
-        stack.run(1500);
-        assert!(surveys.contains(&stack.surveys), "{} surveys", stack.surveys);
-        stack.settle();
-        assert_eq!(stack.engine.disputed_sector(), Some(differing * 4096));
-        assert_eq!(stack.status(B).unconfirmed_bytes, 1 << 20);
-        stack.scrub(Some(B), false);
-        assert_eq!(stack.status(A).mode, Mode::On);
-        // The entries of the data and of the holes are right.
-        stack.damage(A, written, 99);
-        stack.damage(A, written + 9000, 99);
-        assert_eq!(
-            [stack.read(written, 1), stack.read(written + 9000, 1)],
-            [Ok(vec![1]), Ok(vec![0])]
-        );
+    let mut stack = Stack::with_size(&[A, B], Mode::Off, 512 << 20);
+    stack.write(written, &[1]);
+    stack.damage(A, differing, 99);
+    for id in [A, B] {
+        stack.node(id).disk.has_exact_holes = true;
+        stack.tell(id, Event::Checksums(true));
     }
+    stack.run(1500);
+    assert!(stack.surveys < 16, "{} surveys", stack.surveys);
+    stack.settle();
+    assert_eq!(stack.engine.disputed_sector(), Some(differing * 4096));
+    assert_eq!(stack.status(B).unconfirmed_bytes, 1 << 20);
+    stack.scrub(Some(B), false);
+    assert_eq!(stack.status(A).mode, Mode::On);
+    // The entries of the data and of the holes are right.
+    stack.damage(A, written, 99);
+    stack.damage(A, written + 9000, 99);
+    assert_eq!(
+        [stack.read(written, 1), stack.read(written + 9000, 1)],
+        [Ok(vec![1]), Ok(vec![0])]
+    );
 }
 
 #[test]

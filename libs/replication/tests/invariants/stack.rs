@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use stor_replication::body::Body;
 use stor_replication::checksum::Mode;
 use stor_replication::engine::{self, Engine, IoError, LinkId, Request, Start};
 use stor_replication::extents::Extent;
@@ -49,8 +48,6 @@ pub(crate) struct Stack {
     next_id: u64,
     /// The number of surveys that the engine has asked for.
     pub(crate) surveys: u64,
-    /// The replicas reject the confirmation of a hole, as those of release 0.4.0 do.
-    pub(crate) has_old_replicas: bool,
     /// Resyncs wait in the queue of their node (G5).
     pub(crate) withholds_resync_slots: bool,
 }
@@ -97,7 +94,6 @@ impl Stack {
             extents: Vec::new(),
             next_id: 0,
             surveys: 0,
-            has_old_replicas: false,
             withholds_resync_slots: false,
         };
         for id in members {
@@ -122,6 +118,18 @@ impl Stack {
     /// Returns what each disk gives for a sector.
     pub(crate) fn on_disks(&self, sector: u64) -> Vec<u64> {
         self.nodes.values().map(|node| node.disk.read(sector)).collect()
+    }
+
+    /// Closes a replica in good order. The engine has not noticed when that ends.
+    pub(crate) fn close(&mut self, id: ReplicaId) {
+        let conn = ConnId(self.node(id).link.0);
+        self.tell(id, Event::Disconnected { conn });
+        self.tell(id, Event::Closing);
+        while let Some(next) = self.queue.pop_front() {
+            if let Queued::Replica(id, event) = next {
+                self.step_replica(id, event);
+            }
+        }
     }
 
     pub(crate) fn kill(&mut self, replica: ReplicaId) {
@@ -268,13 +276,9 @@ impl Stack {
                     replica,
                     link,
                     header,
-                    mut body,
+                    body,
                 } => {
                     self.surveys += u64::from(header.kind == Kind::Survey);
-                    if self.has_old_replicas && header.kind == Kind::Confirm && body.bytes().is_empty() {
-                        // This length is invalid for every replica.
-                        body = Body::Bytes(vec![0]);
-                    }
                     let (conn, authorised) = (ConnId(link.0), authorised(VOLUME, header.view.epoch));
                     let event = match header.kind {
                         Kind::Open => Event::Open {

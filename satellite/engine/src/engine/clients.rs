@@ -55,6 +55,9 @@ impl EventLoop {
                 Err(error) => return self.reply(requester, Err(error)),
             }
         }
+        if let Request::Write { fua, .. } | Request::Zero { fua, .. } = &mut request {
+            *fua |= self.config.writes_through;
+        }
         // Once for all replicas, and only for the ciphertext.
         if let Request::Write { range, data, fua } = request {
             let data = data.checked();

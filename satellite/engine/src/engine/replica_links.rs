@@ -118,11 +118,7 @@ impl EventLoop {
         let replica = link.replica;
         let Some(channel) = &mut link.channel else { return };
         let mut messages = std::mem::take(&mut self.messages);
-        let first = channel.features().is_none();
         let received = channel.received(completion, &mut self.reactor, &self.pool, &mut messages);
-        if let Some(features) = channel.features().filter(|_| first) {
-            tracing::debug!(%replica, ?features, "features shared with a replica");
-        }
         // A response that is still arriving tells the state machine the same as a notice of the replica.
         messages.extend(channel.progress_notice(now).map(|notice| (notice, Body::None)));
         if channel.has_more() && !self.links_to_flush.contains(&id) {

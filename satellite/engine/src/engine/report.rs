@@ -3,7 +3,7 @@
 use stor_replication::engine::{FailReason, ReplicaFault, State};
 use stor_replication::time::Time;
 use stor_satellite_control::engine_control::{
-    Counters, Fault, Features, HEARTBEAT, Progress, Report, Scrub, State as ReportedState,
+    Counters, Fault, HEARTBEAT, Progress, Report, Scrub, State as ReportedState,
 };
 
 use super::event_loop::EventLoop;
@@ -120,16 +120,12 @@ impl EventLoop {
                 Role::Primary(engine) => u32::try_from(engine.lasting_backlog(now)).unwrap_or(u32::MAX),
                 Role::Secondary(_) => 0,
             },
-            heartbeat: if self.config.features.contains(Features::HEARTBEAT) {
-                now.0.as_secs() / HEARTBEAT.as_secs()
-            } else {
-                0
-            },
+            heartbeat: now.0.as_secs() / HEARTBEAT.as_secs(),
             lease_expiry: match &self.engine {
                 Role::Primary(engine) if self.config.exported => engine.lease_expiry().map(|time| time.0),
                 Role::Primary(_) | Role::Secondary(_) => None,
             },
-            clients: Some(Box::new(self.requests.counters)),
+            clients: Box::new(self.requests.counters),
             replicas: self.engine.replica_counters(),
         }
     }

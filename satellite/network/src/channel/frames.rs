@@ -2,7 +2,7 @@
 
 use stor_device::{Buf, BufPool, Shared};
 use stor_replication::body::Body;
-use stor_replication::wire::{Features, Framed, HEADER, Header, Kind, WireError};
+use stor_replication::wire::{Framed, HEADER, Header, Kind, WireError};
 
 use super::tls::MAX_RECORD;
 use crate::payload::Data;
@@ -70,8 +70,6 @@ pub(super) struct Frames {
     header: [u8; HEADER],
     header_len: usize,
     partial: Option<(Partial, Buf)>,
-    /// From the last header; `None` before the first.
-    pub(super) features: Option<Features>,
     /// Whether the last header announced a large payload.
     pub(super) was_large: bool,
 }
@@ -83,7 +81,6 @@ pub(super) struct DetachedFrames {
     header_len: usize,
     /// The frame that is being received, and its payload so far.
     partial: Option<(Framed, Vec<u8>)>,
-    features: Option<Features>,
 }
 
 impl DetachedFrames {
@@ -101,7 +98,6 @@ impl DetachedFrames {
             header: self.header,
             header_len: self.header_len,
             partial,
-            features: self.features,
             was_large: false,
         }
     }
@@ -113,7 +109,6 @@ impl Frames {
             header: [0; HEADER],
             header_len: 0,
             partial: None,
-            features: None,
             was_large: false,
         }
     }
@@ -129,7 +124,6 @@ impl Frames {
             header: self.header,
             header_len: self.header_len,
             partial: self.partial.map(copy),
-            features: self.features,
         }
     }
 
@@ -181,7 +175,6 @@ impl Frames {
                     Framed::try_from(&self.header)?
                 }
             };
-            self.features = Some(framed.features);
             self.was_large = framed.payload as usize >= LARGE_PAYLOAD;
             if framed.payload == 0 {
                 messages.push((framed.header, Body::None));

@@ -22,10 +22,11 @@ use std::io;
 use std::time::Duration;
 
 use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor, Segment};
+use stor_host::release::TooOld;
 use stor_replication::body::Body;
 use stor_replication::ids::OpId;
 use stor_replication::time::Time;
-use stor_replication::wire::{Features, HEADER, Header, WireError, crc32c, flags};
+use stor_replication::wire::{HEADER, Header, WireError, crc32c};
 use thiserror::Error;
 
 use self::frames::Frames;
@@ -61,6 +62,9 @@ pub enum ChannelError {
     /// The peer violated the wire protocol.
     #[error("{0}")]
     Wire(#[from] WireError),
+    /// The peer's release is older than the previous one.
+    #[error("{0}")]
+    TooOld(Box<TooOld>),
     /// TLS failed, for example because the peer is not a node of this cluster or not the expected node.
     #[error("{0}")]
     Tls(#[from] TlsError),
@@ -70,6 +74,18 @@ pub enum ChannelError {
     /// The send queue exceeded [`MAX_QUEUED_BYTES`].
     #[error("the send queue is full because the peer is not reading")]
     SendQueueFull,
+}
+
+impl ChannelError {
+    /// The error for an invalid message from `node`.
+    pub fn of_message(error: WireError, node: &str) -> Self {
+        if let WireError::TooOld(_) = error {
+            // A header has no release number.
+            Self::TooOld(Box::new(TooOld::new(format!("the peer on node {node}"), "")))
+        } else {
+            Self::Wire(error)
+        }
+    }
 }
 
 /// An authenticated connection that sends and receives replication messages.
@@ -127,9 +143,9 @@ impl Channel {
         self.session.peer.as_deref()
     }
 
-    /// The features that both ends support; `None` until the peer has sent a message.
-    pub fn features(&self) -> Option<Features> {
-        self.inbox.frames.features
+    /// The key with which the peer has authenticated.
+    pub fn peer_key(&self) -> Option<&stor_pki::KeyId> {
+        self.session.peer_key.as_ref()
     }
 
     /// Handles a completed receive: appends the decoded messages, with those that have arrived since, and
@@ -182,7 +198,13 @@ impl Channel {
         messages: &mut Messages,
     ) -> Result<Buf, ChannelError> {
         let decoded = self.inbox.decode(buf, count, &mut self.session, pool, messages);
-        decoded.inspect_err(|_| self.send_alert(reactor))
+        decoded.map_err(|error| {
+            self.send_alert(reactor);
+            match (error, self.peer()) {
+                (ChannelError::Wire(error), Some(node)) => ChannelError::of_message(error, node),
+                (error, _) => error,
+            }
+        })
     }
 
     /// Returns a progress notice if a large message is taking long to arrive. Call this after each receive.
@@ -216,14 +238,6 @@ impl Channel {
 
     /// Queues a message.
     pub fn push(&mut self, header: &Header, body: Body<Data>) {
-        let mut header = *header;
-        let features = self.features().unwrap_or_default();
-        if !features.contains(Features::CHECKSUMS) {
-            header.flags &= !flags::OF_CHECKSUMS;
-        }
-        if !features.contains(Features::LOAD) {
-            header.flags &= !flags::OF_LOAD;
-        }
         let piece = match body {
             Body::None => None,
             Body::Data(data) => {

@@ -32,6 +32,8 @@ pub(super) struct Session {
     pub(super) stage: Stage,
     /// The peer's node name, once the handshake has completed.
     pub(super) peer: Option<String>,
+    /// The key with which it has authenticated.
+    pub(super) peer_key: Option<stor_pki::KeyId>,
     /// Pending TLS protocol messages. They are sent before any further data.
     pub(super) output: Vec<u8>,
     envelopes: Vec<Envelope>,
@@ -45,6 +47,7 @@ impl Session {
         Ok(Self {
             stage: Stage::Handshake(Box::new(tls)),
             peer: None,
+            peer_key: None,
             output,
             envelopes: Vec::new(),
         })
@@ -63,12 +66,12 @@ impl Session {
             if tls.is_complete()
                 && let Stage::Handshake(tls) = std::mem::replace(&mut self.stage, Stage::Failed)
             {
-                let (peer, wire) = tls.peer()?;
+                let ((peer, key), wire) = tls.peer()?;
                 self.stage = match wire {
                     Wire::Encrypted => Stage::Encrypted(Box::new(tls.into_records()?)),
                     Wire::Plain => Stage::Plaintext,
                 };
-                self.peer = Some(peer);
+                (self.peer, self.peer_key) = (Some(peer), Some(key));
             }
         }
         match &mut self.stage {

@@ -140,3 +140,28 @@ fn backlog_is_encrypted_in_batches() {
         assert!(data.bytes().iter().all(|byte| u64::from(*byte) == op));
     }
 }
+
+#[test]
+fn peer_of_an_old_release_is_refused_by_both_ends() {
+    let ca = CertificateAuthority::generate().unwrap();
+    for (sender, name) in [(0, "k1"), (1, "s1")] {
+        let (one, other) = UnixStream::pair().unwrap();
+        let mut sockets = Sockets::new();
+        sockets.add(Tls::client(&node(&ca, "k1"), "s1", false), one);
+        sockets.add(Tls::server(&node(&ca, "s1"), false), other);
+        // These are the features of release 0.4.0.
+        let mut old = header(1, 0).encode(0, 0);
+        old[70..72].copy_from_slice(&0x2007_u16.to_le_bytes());
+        let checksum = crc32c(&old[..HEADER - 4]);
+        old[HEADER - 4..].copy_from_slice(&checksum.to_le_bytes());
+        sockets.ends[sender].out.push(Segment::copy(&old));
+        let refusal = loop {
+            if let Err(error) = sockets.poll() {
+                break error.to_string();
+            }
+        };
+        let expected = format!("the peer on node {name} runs a release before 0.5.0");
+        assert!(refusal.starts_with(&expected), "{refusal}");
+        assert!(sockets.received.is_empty(), "{:?}", sockets.received);
+    }
+}

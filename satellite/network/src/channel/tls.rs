@@ -108,8 +108,8 @@ impl Tls {
         }
     }
 
-    /// Returns the peer's node name and the negotiated mode. Valid only after the handshake.
-    pub(super) fn peer(&self) -> Result<(String, Wire), TlsError> {
+    /// Returns the peer's node name and key, and the negotiated mode. Valid only after the handshake.
+    pub(super) fn peer(&self) -> Result<((String, stor_pki::KeyId), Wire), TlsError> {
         let (certificates, protocol) = match &self.side {
             Side::Client(side) => (side.peer_certificates(), side.alpn_protocol()),
             Side::Server(side) => (side.peer_certificates(), side.alpn_protocol()),

@@ -2,11 +2,13 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use stor_device::{BufPool, Fd, Reactor};
 use stor_replication::authorization::AttachTokenRejection;
 use stor_replication::body::Body;
 use stor_replication::ids::ConnId;
+use stor_replication::time::Time;
 use stor_replication::wire::Header;
 use stor_satellite_network::channel::{Channel, ChannelError};
 use stor_satellite_network::fast_map::FastMap;
@@ -18,6 +20,8 @@ use super::shared::Shared;
 
 /// Maximum number of concurrent connections of all threads. An engine needs one per replica that it uses.
 pub(super) const MAX_CONNECTIONS: usize = 8192;
+/// A check visits every connection of the thread, so it does not run in each iteration.
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The bits of a reactor token that give the kind of operation. For `RECV` and `SEND`, the other bits are the
 /// connection id.
@@ -83,9 +87,26 @@ pub(super) struct Connections {
     all: FastMap<ConnId, Conn>,
     /// Connections with pending output.
     to_flush: Vec<ConnId>,
+    next_key_check: Time,
 }
 
 impl Connections {
+    /// The connections whose peers have lost their keys since the handshake. The caller must close them before it
+    /// handles their requests.
+    pub(super) fn with_revoked_keys(&mut self, shared: &Shared) -> Vec<ConnId> {
+        let now = now();
+        let Some(peers) = shared.peers.get().filter(|_| self.next_key_check <= now) else {
+            return Vec::new();
+        };
+        self.next_key_check = now + KEY_CHECK_INTERVAL;
+        let is_revoked = |conn: &Conn| conn.channel.peer_key().is_some_and(|key| peers.is_revoked(key));
+        self.all
+            .iter()
+            .filter(|(_, conn)| is_revoked(conn))
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
     pub(super) fn get(&self, id: ConnId) -> Option<&Conn> {
         self.all.get(&id)
     }

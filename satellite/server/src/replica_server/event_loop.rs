@@ -195,6 +195,9 @@ impl Loop<'_> {
         let next = next.into_iter().chain(self.turns.deadline()).min();
         self.reactor.set_queue_depth(self.pending.work.len());
         wait(&mut self.reactor, next, completions);
+        for conn in self.conns.with_revoked_keys(self.shared) {
+            self.drop_conn(conn, "the key of the peer was revoked");
+        }
         for completion in completions.drain(..) {
             self.complete(completion);
         }

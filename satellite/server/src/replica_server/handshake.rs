@@ -188,9 +188,14 @@ impl Listener<'_> {
         }
     }
 
-    /// Logs a failed TLS authentication. All causes share one log rate limit, because any client can trigger
-    /// them.
-    pub(super) fn log_auth_failure(&mut self, id: ConnId, error: &ChannelError) {
+    /// Logs a peer that is too old or has failed to authenticate. All causes of the latter share one log rate limit,
+    /// because any client can trigger them.
+    pub(super) fn log_rejection(&mut self, id: ConnId, error: &ChannelError) {
+        if let ChannelError::TooOld(refusal) = error
+            && let Some(times) = self.rejection_log.admit(now().0, &refusal.to_string())
+        {
+            tracing::warn!(times, "data connection rejected: {refusal}");
+        }
         if let ChannelError::Tls(_) = error
             && self.handshakes.is_waiting(id)
             && let Some(times) = self.rejection_log.admit(now().0, "stranger")

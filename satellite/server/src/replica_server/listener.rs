@@ -83,6 +83,7 @@ impl<'a> Listener<'a> {
         shared: &'a Shared,
         peers: Peers,
     ) -> io::Result<Self> {
+        shared.peers.get_or_init(|| peers.clone());
         let mut acceptors = Vec::new();
         let local = local.map(|local| (local.into(), ACCEPT_LOCAL));
         for (socket, token) in local.into_iter().chain([(socket.into(), ACCEPT)]) {
@@ -117,6 +118,9 @@ impl<'a> Listener<'a> {
         let retries = self.acceptors.iter().filter_map(|acceptor| acceptor.retry_at);
         let next = retries.chain(self.handshakes.due()).min();
         wait(&mut self.reactor, next, completions);
+        for conn in self.conns.with_revoked_keys(self.shared) {
+            self.drop_conn(conn, "the key of the peer was revoked");
+        }
         let readable = lock(&self.shared.readable_snapshots).take();
         if let Some(readable) = readable {
             self.set_readable_snapshots(readable);
@@ -240,7 +244,7 @@ impl<'a> Listener<'a> {
                 None => {}
             },
             Err(error) => {
-                self.log_auth_failure(id, &error);
+                self.log_rejection(id, &error);
                 self.drop_conn(id, &error.to_string());
             }
         }

@@ -269,16 +269,13 @@ impl Server {
         self
     }
 
-    /// Sets the memory limit for the checksum tables of all replicas, in bytes.
+    /// Sets the memory limit for the checksum tables of all replicas and their pending entries (K9), in bytes.
     #[must_use]
     pub fn with_checksum_cache(self, bytes: usize) -> Self {
-        *lock(&self.shared.checksum_cache) = CacheBudget::new(bytes);
+        let budget = CacheBudget::new(bytes);
+        budget.allow_log(true);
+        *lock(&self.shared.checksum_cache) = budget;
         self
-    }
-
-    /// Sets whether replicas may write a checksum log.
-    pub fn allow_checksum_log(&self, is_allowed: bool) {
-        lock(&self.shared.checksum_cache).allow_log(is_allowed);
     }
 
     /// Sets how long the data threads may poll before they sleep.

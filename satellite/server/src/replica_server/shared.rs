@@ -37,6 +37,8 @@ pub(super) struct Shared {
     pub(super) placement: Mutex<Placement>,
     authorizer: Mutex<Authorizer>,
     pub(super) connections: ConnectionLimit,
+    /// Set by the listener thread, before it accepts a connection.
+    pub(super) peers: OnceLock<stor_satellite_network::peer_tls::Peers>,
     /// The snapshot replicas that other nodes may read; consumed by the listener thread.
     pub(super) readable_snapshots: Mutex<Option<BTreeMap<SnapshotReplicaKey, ReplicaStore>>>,
     /// The number of replicas being opened in each pool. Restores from snapshots are counted separately.
@@ -160,6 +162,7 @@ impl Shared {
             placement: Mutex::default(),
             authorizer: Mutex::new(Authorizer::new()),
             connections: ConnectionLimit::default(),
+            peers: OnceLock::new(),
             readable_snapshots: Mutex::default(),
             opening: Mutex::default(),
             space_checks: Mutex::default(),

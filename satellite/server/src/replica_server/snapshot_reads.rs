@@ -44,7 +44,7 @@ pub(super) struct ReadDone {
 pub(super) fn is_snapshot_read(kind: Kind) -> bool {
     matches!(
         kind,
-        Kind::OpenCopy | Kind::CopyDigests | Kind::CopyRead | Kind::CopySkipHole | Kind::CopyInspect
+        Kind::OpenCopy | Kind::CopyDigests | Kind::CopySkipHole | Kind::CopyInspect
     )
 }
 
@@ -181,8 +181,7 @@ impl Listener<'_> {
                     header.flags |= flags::DAMAGED;
                     self.push(conn, &header.reply(Status::MediaError), Body::None);
                 }
-                Ok(Response::Bytes(bytes, added)) => {
-                    header.flags |= added;
+                Ok(Response::Bytes(bytes)) => {
                     self.push(conn, &header.reply(Status::Ok), Body::Bytes(bytes));
                 }
                 Err(status) => self.push(conn, &header.reply(status), Body::None),

@@ -307,3 +307,21 @@ fn busy_volume_does_not_starve_another_on_its_thread() {
         "the read waited for {completed} reads of the busy volume"
     );
 }
+
+#[test]
+fn request_of_an_old_release_closes_its_connection_and_changes_nothing() {
+    let node = Node::new(1);
+    node.serve(&[1]);
+    let mut engine = node.open(1, 1);
+    engine.write_and_read(7);
+    // These are the features of release 0.4.0.
+    let mut write = engine.encode(Kind::Write, 0, BLOCK, &[9; BLOCK as usize]);
+    write[70..72].copy_from_slice(&0x2007_u16.to_le_bytes());
+    let checksum = crc32c(&write[..HEADER - 4]);
+    write[HEADER - 4..HEADER].copy_from_slice(&checksum.to_le_bytes());
+    engine.stream.write_all(&write).unwrap();
+    assert!(engine.receive().is_err());
+    let mut engine = node.open(1, 1);
+    engine.send(Kind::Read, 0, BLOCK, &[]);
+    assert_eq!(engine.receive().unwrap(), (Status::Ok, vec![7; BLOCK as usize]));
+}

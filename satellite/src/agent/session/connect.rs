@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use stor_host::release::TooOld;
 use stor_host::root_cause;
 use stor_proto::Features;
 use stor_proto::satellite::satellites_client::SatellitesClient;
@@ -51,6 +52,14 @@ impl Session {
         let Some(FromController::Welcome(welcome)) = first.kind else {
             return Err(SessionError::NoWelcome);
         };
+        let features = Features::shared_with(welcome.features);
+        if !features.contains(Features::PREVIOUS_RELEASE) {
+            // `Welcome` has no release number.
+            return Err(SessionError::TooOld(TooOld::new(
+                format!("controller {address}"),
+                "",
+            )));
+        }
         // Check the timeline before sending status or requests: this controller may belong to an abandoned
         // catalogue.
         if let Some(pin) = &mut self.pin {
@@ -65,7 +74,7 @@ impl Session {
             outgoing,
             incoming,
             heartbeat: Duration::from_millis(heartbeat.into()),
-            status: StatusSender::new(Features::shared_with(welcome.features).contains(Features::DELTAS)),
+            status: StatusSender::new(features.contains(Features::DELTAS)),
             revision: None,
         })
     }

@@ -1,5 +1,6 @@
 //! The ways in which a session fails. They decide which controller is tried next.
 
+use stor_host::release::TooOld;
 use stor_proto::delta::Mismatch;
 use thiserror::Error;
 use tonic::Code;
@@ -29,6 +30,8 @@ pub(super) enum SessionError {
     Ended,
     #[error("the controller's first message was not Welcome")]
     NoWelcome,
+    #[error(transparent)]
+    TooOld(TooOld),
     #[error("{0}")]
     Timeline(TimelineError),
     #[error(transparent)]

@@ -154,7 +154,6 @@ impl Storage {
         if let Some(server) = &self.server {
             server.trust(desired.keys.clone());
             server.peers().set_plain(desired.plain);
-            server.allow_checksum_log(desired.allows_checksum_log);
         }
         // The specs that these calls change are passed to the replica server by `serve` below.
         self.prune_specs();
@@ -205,11 +204,6 @@ impl Storage {
         self.serve();
         self.advance_transfers();
         self.start_all();
-    }
-
-    /// See [`Inventory::compact`].
-    pub fn compact_inventory(&mut self) -> Result<(), InventoryError> {
-        self.inventory.compact()
     }
 
     /// Resumes the removal of recorded pools that are no longer desired: their removal was interrupted by a

@@ -69,7 +69,7 @@ fn change_begins_only_when_it_is_safe() {
         ("suspended", |_, e| e.is_serving = false, wait.clone()),
         ("resync", |f, _| f.work = Some("resync"), wait.clone()),
         ("old kernel", |_, e| e.can_be_killed = false, prepare.clone()),
-        ("old kernel and engine", |_, e| (e.can_be_killed, e.can_hand_over) = (false, false), impossible("the engine cannot")),
+        ("old kernel, no control link", |_, e| (e.can_be_killed, e.can_hand_over) = (false, false), impossible("the engine cannot")),
         ("rollback during a resync", |f, _| (f.target, f.work) = (Target::Previous, Some("resync")), prepare.clone()),
         ("rollback of a hung engine", |f, e| (f.target, e.is_unresponsive) = (Target::Previous, true), prepare),
         ("rollback during a resize", |f, _| (f.target, f.obstacle) = (Target::Previous, Some("resize")), wait),
@@ -78,7 +78,7 @@ fn change_begins_only_when_it_is_safe() {
     assert_steps(Stage::Waiting { until }, now, until, &[("long resync", |f, _| f.work = Some("resync"), impossible("resync"))]);
     assert_steps(Stage::Preparing { until }, now, now, &[
         ("ready", |_, _| {}, Step::Switch { orderly: true }),
-        ("release 0.1.0", |_, e| e.can_hand_over = false, Step::Switch { orderly: false }),
+        ("no control link", |_, e| e.can_hand_over = false, Step::Switch { orderly: false }),
         ("running", |f, _| f.prepared = None, Step::Wait(None)),
         ("no leader", |f, _| f.prepared = Some(Err("no leader")), impossible("no leader")),
         ("new obstacle", |f, _| f.work = Some("snapshot"), Step::Retry { until }),

@@ -162,7 +162,7 @@ impl VolumeTask {
             is_flushing: state == Some(State::Stopping),
             is_ending: running.stopping.is_some(),
             is_unresponsive: running.unresponsive_at().is_some_and(|at| at <= now),
-            can_hand_over: running.hello_received && running.features.contains(Features::HANDOVER),
+            can_hand_over: running.hello_received,
             can_be_killed: self.transport() != Some(TransportKind::Fuse)
                 || (self.change.resends_fuse && self.connection.is_some()),
         }
@@ -261,7 +261,7 @@ impl VolumeTask {
                 let build = |running: &Running| Build {
                     id: running.build.clone(),
                     version: running.version.clone(),
-                    features: running.features,
+                    features: Features::SUPPORTED,
                 };
                 (running.map(build), running.map(|running| running.process))
             }
@@ -408,10 +408,10 @@ impl VolumeTask {
 
     /// Returns the connections that the engine of `epoch` takes over, and closes the others. Like a device, a
     /// connection has queued writes, which must not follow the writes of another node.
-    pub(super) fn clients_for(&mut self, program: &Program, epoch: Epoch) -> Vec<(NbdConnection, OwnedFd)> {
+    pub(super) fn clients_for(&mut self, epoch: Epoch) -> Vec<(NbdConnection, OwnedFd)> {
         let mut clients = std::mem::take(&mut self.change.clients);
         let is_next = (self.change.clients_epoch).is_none_or(|last| last.0.checked_add(1) == Some(epoch.0));
-        if !is_next || !program.build.features.contains(Features::HANDOVER) {
+        if !is_next {
             clients.clear();
         }
         clients

@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_host::release::{self, TooOld};
 use stor_name::TransportKind;
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_satellite_control::engine_control::{self, FromEngine, Report, State, ToEngine, Transport};
@@ -14,7 +15,7 @@ use super::super::process::{self, ProcessId};
 use super::{Running, VolumeTask};
 use crate::attach::build_id;
 use crate::attach::builds::Build;
-use crate::attach::engine_link::{Link, LinkEvent, LinkEventKind};
+use crate::attach::engine_link::{HELLO_TIMEOUT, Link, LinkEvent, LinkEventKind};
 use crate::attach::next_step::Goal;
 use crate::desired::DesiredEngine;
 
@@ -27,15 +28,8 @@ const ENGINE_STABLE_UPTIME: Duration = Duration::from_secs(30);
 /// Reconnect delay after the peer on the control socket was the wrong process or misbehaved.
 pub(super) const BAD_PEER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An adopted engine that sends no hello within this time is assumed to run at the last epoch used on this
-/// node.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Delay before redialling a lost link.
 const REDIAL_DELAY: Duration = Duration::from_millis(50);
-
-/// The version of an engine that reports none.
-const FIRST_VERSION: &str = "0.1.0";
 
 impl VolumeTask {
     pub(super) fn spawn(&mut self, epoch: Epoch, now: Instant) {
@@ -75,7 +69,7 @@ impl VolumeTask {
             }
         }
         let program = self.program();
-        let clients = self.clients_for(&program, epoch);
+        let clients = self.clients_for(epoch);
         let spawned = process::spawn(
             &program,
             &context.paths,
@@ -136,8 +130,7 @@ impl VolumeTask {
             hello_received: false,
             configured: None,
             report: None,
-            features: engine_control::Features::default(),
-            reported_at: Instant::now(),
+            reported_at: None,
             watcher,
         });
         self.dial();
@@ -199,13 +192,16 @@ impl VolumeTask {
                 volume,
                 epoch,
                 forwards,
-                features,
                 version,
+                ..
             } => {
                 if volume != self.volume {
                     tracing::error!(volume = %self.volume, other = %volume, "the engine on the control socket serves a different volume");
                     self.drop_link(BAD_PEER_RETRY_INTERVAL);
                     return;
+                }
+                if !release::is_supported(&version) {
+                    return self.refuse_engine(&version);
                 }
                 if let Some(epoch) = epoch {
                     running.epoch = epoch;
@@ -213,12 +209,7 @@ impl VolumeTask {
                     self.used_epoch = self.used_epoch.max(epoch);
                 }
                 running.hello_received = true;
-                running.version = if version.is_empty() {
-                    FIRST_VERSION.to_owned()
-                } else {
-                    version
-                };
-                (running.features, running.reported_at) = (features, Instant::now());
+                (running.version, running.reported_at) = (version, Some(Instant::now()));
                 running.hello_deadline = None;
                 if self.connection.is_none()
                     && let Some(descriptor) = descriptor
@@ -233,12 +224,12 @@ impl VolumeTask {
             FromEngine::Report(report) => {
                 running.served |= report.state == State::Serving;
                 self.final_losses = (running.epoch, report.lost_offsets.clone());
-                let completion = |report: &Report| Some(report.clients.as_ref()?.last_completion_us);
-                if completion(&report) != running.report.as_ref().and_then(completion) {
+                let completion = |report: &Report| report.clients.last_completion_us;
+                if Some(completion(&report)) != running.report.as_ref().map(completion) {
                     running.progressed_at = Instant::now();
                 }
                 running.report = Some(report);
-                running.reported_at = Instant::now();
+                running.reported_at = Some(Instant::now());
             }
             FromEngine::Client(connection) => self.hold_client(connection, descriptor),
             FromEngine::Propose { id, change } => self.relay(id, change),
@@ -251,6 +242,16 @@ impl VolumeTask {
                 self.final_milestone = (epoch, milestone);
             }
         }
+    }
+
+    /// Refuses an engine that did not answer when the satellite started. It is left like one that never answers.
+    fn refuse_engine(&mut self, version: &str) {
+        let refusal = TooOld::new(format!("the engine of volume {}", self.volume), version).to_string();
+        if refusal != self.last_failure {
+            tracing::error!("{refusal}");
+            self.last_failure = refusal;
+        }
+        self.drop_link(BAD_PEER_RETRY_INTERVAL);
     }
 
     pub(super) fn send(&mut self, message: &ToEngine) {
@@ -279,14 +280,6 @@ impl VolumeTask {
         if matches!(goal, Goal::Unknown | Goal::Nothing) || !matches_engine || !running.hello_received {
             return;
         }
-        let encryption = self.key.encryption();
-        if encryption.is_some() && !running.features.contains(engine_control::Features::ENCRYPTION) {
-            if running.stopping.is_none() {
-                tracing::warn!(volume = %self.volume, "the running engine does not support encryption; replacing it");
-                self.stop_engine(Instant::now());
-            }
-            return;
-        }
         // Without its ublk device, the engine is about to be stopped.
         let Some(transport) = self.engine_transport(engine.transport) else {
             return;
@@ -299,6 +292,7 @@ impl VolumeTask {
             transport,
             read_only: engine.read_only,
             exported: engine.target.is_some() || self.has_file_server(),
+            writes_through: engine.target.is_some(),
             sector_size: engine.sector_size,
             limits: if engine.transport.has_clients() {
                 engine.limits
@@ -309,7 +303,7 @@ impl VolumeTask {
             max_poll: self.context.max_poll,
             snapshot: engine.snapshot,
             scrub: engine.scrub,
-            encryption,
+            encryption: self.key.encryption(),
             attach_token: volume.attach_token.clone(),
             data_socket: Some(self.context.paths.data_socket()),
             identity: self.context.paths.identity(),

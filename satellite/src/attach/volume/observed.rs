@@ -90,7 +90,6 @@ impl VolumeTask {
         running.epoch.0.checked_add(1) == Some(volume.row.view.epoch.0)
             && volume.row.owner.as_ref() == Some(&self.context.node)
             && running.forwards.is_none()
-            && running.features.contains(engine_control::Features::HANDOVER)
             && running.configured.as_ref().is_some_and(has_same_access)
             && engine.transport.has_clients()
             && self.engine_state() != Some(engine_control::State::Failed)

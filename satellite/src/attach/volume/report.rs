@@ -2,17 +2,26 @@
 
 use std::time::Duration;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use stor_name::TransportKind;
 use stor_proto::satellite as proto;
 use stor_replication::engine::{ReplicaCounters, ReplicaFault, SnapshotStage};
 use stor_replication::ids::ReplicaId;
 use stor_replication::latency::Histogram;
 use stor_replication::volume_row::MAX_REPLICAS;
-use stor_satellite_control::engine_control::{Fault, Features, Report, State};
+use stor_satellite_control::engine_control::{Fault, Report, State};
 use tokio::time::Instant;
 
 use super::{Running, VolumeTask};
 use crate::attach::next_step::{Device, Goal};
+
+/// The characters of a path that are escaped in the query of an NBD URI.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 
 /// Builds the status of a volume. Returns `None` if there is nothing to report.
 pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
@@ -94,7 +103,7 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         disconnected_secondaries: report
             .map(|report| report.disconnected_secondaries.clone())
             .unwrap_or_default(),
-        supports_checksums: running.is_some_and(|running| running.features.contains(Features::CHECKSUMS)),
+        supports_checksums: running.is_some_and(|running| running.reported_at.is_some()),
         io_wait_seconds: report.map_or(0, |report| report.io_wait_seconds),
         backlog: report.map_or(0, |report| report.backlog),
         unresponsive: (task.running.as_ref())
@@ -267,19 +276,8 @@ fn nbd_uri(task: &VolumeTask) -> String {
     let socket = task.context.paths.nbd_socket(task.volume);
     format!(
         "nbd+unix:///{name}?socket={}",
-        percent_encode(&socket.to_string_lossy())
+        utf8_percent_encode(&socket.to_string_lossy(), ESCAPED)
     )
-}
-
-/// Percent-encodes a path for use in a URI query. Clients decode it.
-fn percent_encode(path: &str) -> String {
-    let escape = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'-' | b'_' | b'.' | b'~' => {
-            char::from(byte).to_string()
-        }
-        _ => format!("%{byte:02X}"),
-    };
-    path.bytes().map(escape).collect()
 }
 
 fn syncing(report: &Report) -> Vec<proto::SyncProgress> {
@@ -301,7 +299,7 @@ fn scrub(scrub: &stor_satellite_control::engine_control::Scrub) -> proto::ScrubP
 
 fn counters(report: &Report) -> proto::EngineCounters {
     let counters = report.counters;
-    let clients = report.clients.as_deref();
+    let clients = &report.clients;
     proto::EngineCounters {
         reads: counters.reads,
         read_bytes: counters.read_bytes,
@@ -314,13 +312,13 @@ fn counters(report: &Report) -> proto::EngineCounters {
         held_last_us: counters.held_last_us,
         held_longest_us: counters.held_longest_us,
         held_p99_us: counters.held_p99_us,
-        read_latency: clients.map(|clients| histogram(&clients.read_latency)),
-        write_latency: clients.map(|clients| histogram(&clients.write_latency)),
-        flush_latency: clients.map(|clients| histogram(&clients.flush_latency)),
-        errors: clients.map_or(0, |clients| clients.errors),
-        client_read_bytes: clients.map_or(0, |clients| clients.read_bytes),
-        client_written_bytes: clients.map_or(0, |clients| clients.written_bytes),
-        last_completion_us: clients.map_or(0, |clients| clients.last_completion_us),
+        read_latency: Some(histogram(&clients.read_latency)),
+        write_latency: Some(histogram(&clients.write_latency)),
+        flush_latency: Some(histogram(&clients.flush_latency)),
+        errors: clients.errors,
+        client_read_bytes: clients.read_bytes,
+        client_written_bytes: clients.written_bytes,
+        last_completion_us: clients.last_completion_us,
         replicas: report
             .replicas
             .iter()

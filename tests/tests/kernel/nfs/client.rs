@@ -22,6 +22,8 @@ pub(super) struct Client<'a> {
     export: &'a Export<'a>,
     plugin: NodeClient<Channel>,
     pub(super) vm: Vm,
+    /// Without it, the volume is published as by release 0.5.0.
+    pub(super) has_key: bool,
 }
 
 impl<'a> Client<'a> {
@@ -42,7 +44,12 @@ impl<'a> Client<'a> {
             Endpoint::from_shared(format!("http://{}:{RELAY_PORT}", export.network.address(name)?))?;
         let cluster = export.claim.kubernetes().cluster();
         let plugin = NodeClient::new(cluster.run(async { endpoint.timeout(wait::LONG).connect_lazy() }));
-        let mut client = Self { export, plugin, vm };
+        let mut client = Self {
+            export,
+            plugin,
+            vm,
+            has_key: true,
+        };
         client.restart_plugin()?;
         Ok(client)
     }
@@ -80,7 +87,13 @@ impl<'a> Client<'a> {
             staging_target_path: STAGING.to_owned(),
             volume_capability: Some(claim.access.mode(Mode::MultiNodeMultiWriter).capability()),
             volume_context: claim.volume.volume_context.clone(),
-            publish_context: [("nfsServer".to_owned(), format!("{}:2049", self.export.address()))].into(),
+            publish_context: [("nfsServer".to_owned(), format!("{}:2049", self.export.address()))]
+                .into_iter()
+                .chain(
+                    self.has_key
+                        .then(|| ("nfsMountKey".to_owned(), super::MOUNT_KEY.to_owned())),
+                )
+                .collect(),
             ..csi::NodeStageVolumeRequest::default()
         }
     }

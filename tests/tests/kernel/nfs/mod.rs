@@ -25,6 +25,8 @@ use stor_tests::vm::{self, Kernel};
 const NODES: [&str; 2] = ["a", "b"];
 const SIZE: i64 = 384 << 20;
 
+const MOUNT_KEY: &str = "0123456789abcdef0123456789abcdef";
+
 /// A claim, and the network on which it is served.
 struct Export<'a> {
     claim: &'a Claim<'a>,
@@ -47,11 +49,16 @@ impl Export<'_> {
     }
 
     fn list_clients(&self, clients: &[&str]) -> anyhow::Result<()> {
+        self.list("", clients)
+    }
+
+    /// Writes the list of clients, or that of the `keyless` ones.
+    fn list(&self, extension: &str, clients: &[&str]) -> anyhow::Result<()> {
         let addresses: anyhow::Result<Vec<_>> =
             clients.iter().map(|name| self.network.address(name)).collect();
         let new = self.clients_file().with_extension("new");
         fs::write(&new, addresses?.join(","))?;
-        Ok(fs::rename(new, self.clients_file())?)
+        Ok(fs::rename(new, self.clients_file().with_extension(extension))?)
     }
 
     fn fence(&self, node: usize) -> anyhow::Result<()> {

@@ -37,6 +37,40 @@ fn only_listed_clients_have_access() -> anyhow::Result<()> {
 }
 
 #[test]
+fn only_the_drivers_mounts_have_access_and_older_ones_keep_theirs() -> anyhow::Result<()> {
+    with_export("NFS: mount key", "ext4", |export| {
+        let (mut new, mut old) = (Client::boot(export, "v1")?, Client::boot(export, "v2")?);
+        export.list_clients(&["v1", "v2"])?;
+        export.list("keyless", &["v2"])?;
+        let server = Server::start(export, 0)?;
+        // Even root gets nothing without the key, from a privileged port.
+        new.vm.run(&format!(
+            "mkdir /other; ! timeout --signal KILL 10 mount --internal-only -t nfs4 \
+             -o vers=4.1,soft,timeo=10,addr={0} {0}:/{1} /other && ! grep /other /proc/mounts",
+            export.address(),
+            export.claim.id()
+        ))?;
+        old.has_key = false;
+        new.mount(false)?;
+        old.mount(false)?;
+        new.vm.run(&format!(
+            "echo first >/pod/file && [ $(hostname | wc -c) -lt 32 ] && ! setpriv --reuid 65534 --regid 65534 \
+             --clear-groups grep -rs {} /proc/self/mount* /proc/fs/nfsfs /proc/net/rpc /sys/fs/nfs /sys/kernel/sunrpc \
+             | grep .",
+            super::MOUNT_KEY
+        ))?;
+
+        server.stop()?;
+        let server = Server::start(export, 1)?;
+        old.vm.run("echo second >>/pod/file")?;
+        ensure!(new.vm.run("cat /pod/file")? == "first\nsecond\n");
+        old.unmount()?;
+        new.unmount()?;
+        server.stop()
+    })
+}
+
+#[test]
 fn mount_reports_usage_grows_and_is_removed_without_its_server() -> anyhow::Result<()> {
     with_export("NFS: node calls", "xfs", |export| {
         let mut client = Client::boot(export, "v1")?;

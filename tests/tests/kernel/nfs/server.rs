@@ -13,7 +13,7 @@ use stor_tests::cluster::built;
 use stor_tests::kubernetes::PROGRAM;
 use stor_tests::{process, wait};
 
-use super::{Export, NODES};
+use super::{Export, MOUNT_KEY, NODES};
 
 pub(super) const GANESHA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/nfs/ganesha");
 pub(super) const STATUS_PORT: u16 = 2050;
@@ -43,6 +43,9 @@ impl<'a> Server<'a> {
         let directory = kubernetes.dir().join(format!("nfs-{machine}"));
         let log = kubernetes.cluster().dir().join(format!("log/nfs-{machine}.log"));
         let output = File::options().append(true).create(true).open(&log)?;
+        let [key, keyless] = ["key", "keyless"].map(|one| export.clients_file().with_extension(one));
+        fs::write(&key, MOUNT_KEY)?;
+        File::options().append(true).create(true).open(&keyless)?;
         let supervisor = export
             .command_on(machine)
             .args([
@@ -61,6 +64,10 @@ impl<'a> Server<'a> {
             .arg(kubernetes.node(node)?.state.join("local.sock"))
             .arg("--clients-file")
             .arg(export.clients_file())
+            .arg("--mount-key-file")
+            .arg(key)
+            .arg("--keyless-clients-file")
+            .arg(keyless)
             .arg("--directory")
             .arg(&directory)
             .env("GANESHA_ROOT", ganesha_root())
@@ -150,6 +157,10 @@ impl<'a> Server<'a> {
         process::signal(self.supervisor.id().try_into()?, Signal::TERM, &self.directory)?;
         let status = self.wait_for_exit()?;
         ensure!(status.success(), "the server ended with {status}");
+        ensure!(
+            !fs::read_to_string(&self.log)?.contains(MOUNT_KEY),
+            "the log has the key"
+        );
         self.withdraw()?;
         self.export.claim.detach(self.node)
     }

@@ -86,6 +86,8 @@ fn claim_passes_what_plain_ganesha_passes() -> anyhow::Result<()> {
         export.claim.expand(DEVICE_BYTES.try_into()?)?;
         let mut client = Client::boot(export, "v1")?;
         export.list_clients(&["v1"])?;
+        // The suite makes its own mounts.
+        export.list("keyless", &["v1"])?;
         let server = Server::start(export, 0)?;
         client.mount(false)?;
         let source = client

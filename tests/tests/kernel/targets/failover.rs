@@ -174,6 +174,20 @@ fn initiators_keep_their_data_through_every_change_of_gateway() -> anyhow::Resul
 }
 
 #[test]
+fn no_acknowledged_write_is_lost_when_the_gateway_and_all_replicas_lose_power() -> anyhow::Result<()> {
+    rig::with(Kernel::complete(), |rig| {
+        rig.create_targets()?;
+        rig.connect()?;
+        let [from, to] = GATEWAYS;
+        let load = Load::start(rig)?;
+        rig.cut_power(from)?;
+        rig.cluster.cut_power_of_disks()?;
+        rig.wait_serving(to)?;
+        load.verify(rig).map(drop)
+    })
+}
+
+#[test]
 #[ignore = "a benchmark, which bench/targets runs"]
 fn pauses() -> anyhow::Result<()> {
     let rounds = std::env::var("STOR_FAILOVERS").map_or(Ok(1), |rounds| rounds.parse())?;

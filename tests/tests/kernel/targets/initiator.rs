@@ -16,8 +16,6 @@ pub(super) struct Protocol {
     pub(super) device: &'static str,
     /// A valid secret that no target has.
     pub(super) wrong_secret: &'static str,
-    /// The start of each command that `storctl target describe` prints.
-    command: &'static str,
     disconnect: &'static str,
 }
 
@@ -26,7 +24,6 @@ pub(super) const ISCSI: Protocol = Protocol {
     initiator: "iqn.2026-01.test.stor:host",
     device: "/dev/sd?",
     wrong_secret: "0123456789abcdef",
-    command: "iscsiadm -m ",
     disconnect: "iscsiadm -m node --logout; iscsiadm -m node -o delete",
 };
 pub(super) const NVME: Protocol = Protocol {
@@ -34,7 +31,6 @@ pub(super) const NVME: Protocol = Protocol {
     initiator: "nqn.2026-01.test.stor:host",
     device: "/dev/nvme?n?",
     wrong_secret: "DHHC-1:00:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAACtVQoZ:",
-    command: "nvme connect ",
     disconnect: "nvme disconnect-all",
 };
 pub(super) const PROTOCOLS: [Protocol; 2] = [ISCSI, NVME];
@@ -62,6 +58,7 @@ pub(super) fn set_up(vm: &mut Vm, shared: &Path) -> anyhow::Result<()> {
         "set -e; cp {}/iscsi{{adm,d}} /usr/local/sbin/
         mkdir -p /etc/iscsi /run/lock; mount -t tmpfs none /etc/iscsi; touch /etc/iscsi/iscsid.conf
         echo InitiatorName={} >/etc/iscsi/initiatorname.iscsi
+        mkdir -p /etc/nvme; mount -t tmpfs none /etc/nvme; cp /proc/sys/kernel/random/uuid /etc/nvme/hostid
         iscsid --foreground &>/var/lib/stor/iscsid.log &",
         shared.display(),
         ISCSI.initiator
@@ -75,7 +72,11 @@ impl Rig<'_> {
         let text = self
             .cluster
             .storctl_line(&format!("target describe {} --show-secrets", protocol.name))?;
-        let is_command = |line: &&str| line.trim_start().starts_with(protocol.command);
+        let is_command = |line: &&str| {
+            ["iscsiadm ", "nvme ", "echo "]
+                .iter()
+                .any(|one| line.trim_start().starts_with(one))
+        };
         let commands: Vec<_> = text.lines().filter(is_command).collect();
         ensure!(!commands.is_empty(), "no command is shown:\n{text}");
         Ok(commands.join(" &&\n"))

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
+use stor_api::calls;
 use stor_api::objects::{MemberRole, NodeKind, NodeSpec, Target, TargetState};
 use stor_tests::cluster::{self, Cluster};
 use stor_tests::network::DATA_PORT;
@@ -80,7 +81,8 @@ impl Rig<'_> {
             properties: BTreeMap::new(),
             tenant: None,
         };
-        self.cluster.run(self.cluster.client().create_node(&spec))?;
+        self.cluster
+            .run(self.cluster.client().send(calls::create_node(&spec)))?;
         self.cluster.write_token(MemberRole::Node, gateway).map(drop)
     }
 

@@ -3,7 +3,7 @@
 use std::thread;
 
 use anyhow::{Context as _, ensure};
-use stor_api::objects::{Limits, Mirror, MirrorState, Page, Schedule, VolumeDetails};
+use stor_api::objects::{Limits, Mirror, MirrorState, Page, Schedule, Volume};
 
 use super::super::site::{Answer, Site};
 use super::super::verdicts::{LOST, NOT_DONE, Outcome, WRONG_BYTE};
@@ -15,7 +15,7 @@ const PROMOTE: &str = "mirror promote --group shop";
 /// The limits and the schedules of each member.
 type Settings = Vec<(String, Limits, Vec<Schedule>)>;
 
-fn details(site: &Site, name: &str) -> anyhow::Result<VolumeDetails> {
+fn details(site: &Site, name: &str) -> anyhow::Result<Volume> {
     get(site, &format!("volume describe {name}"))
 }
 
@@ -34,7 +34,7 @@ impl Pair {
         let of = |name: &String| {
             Ok((
                 name.clone(),
-                details(site, name)?.volume.limits,
+                details(site, name)?.limits,
                 schedules_of(site, name)?,
             ))
         };
@@ -43,9 +43,9 @@ impl Pair {
 
     /// The members that a site would let a client write to.
     fn writable(&self, site: &Site) -> anyhow::Result<Vec<String>> {
-        let mut volumes: Vec<VolumeDetails> = get(site, "volume list")?;
-        volumes.retain(|one| !one.standby && self.members.contains_key(&one.volume.name));
-        Ok(volumes.into_iter().map(|one| one.volume.name).collect())
+        let mut volumes: Vec<Volume> = get(site, "volume list")?;
+        volumes.retain(|one| !one.standby && self.members.contains_key(&one.name));
+        Ok(volumes.into_iter().map(|one| one.name).collect())
     }
 
     /// Demotes the group, half of the time when the standbys are up to date. Returns `false` if that is refused.

@@ -51,7 +51,7 @@ struct Pair {
     /// The index of the site that serves the application.
     primary: usize,
     rng: LossRng,
-    /// The standby site creates the standbys of later members, which release 0.3.0 cannot.
+    /// The standby site creates the standbys of later members.
     follows_group: bool,
     members: Stamps,
     /// Volumes that have left the group, and that both sites may still have.
@@ -107,11 +107,7 @@ fn get<T: DeserializeOwned>(site: &Site, line: &str) -> anyhow::Result<T> {
 
 impl Pair {
     fn start(seed: u64) -> anyhow::Result<Self> {
-        let has_groups = Site::has_command("mirror groups")?;
-        let setup = match Setup::ONE_CONTROLLER {
-            setup if has_groups => setup.with_timeouts("mirror-poll=1"),
-            setup => setup,
-        };
+        let setup = Setup::ONE_CONTROLLER.with_timeouts("mirror-poll=1");
         let [a, b] = [Cluster::start(setup)?, Cluster::start(setup)?];
         let remote = a.scratch().join("remote");
         let mut sites = [
@@ -125,7 +121,7 @@ impl Pair {
         Ok(Self {
             sites,
             primary: 0,
-            follows_group: rng.below(3) > 0 && has_groups,
+            follows_group: rng.below(3) > 0,
             rng,
             members: Stamps::new(),
             former: BTreeSet::new(),

@@ -1,7 +1,7 @@
 //! The steps that leave the application at its site, and the checks of its backups and its standbys.
 
 use anyhow::{Context as _, ensure};
-use stor_api::objects::{Backup, Check, Drill, Mirror, Schedule, ScheduleRun, Severity, VolumeDetails};
+use stor_api::objects::{self, Backup, Check, Drill, Mirror, Schedule, ScheduleRun, Severity};
 use stor_tests::cluster::CLIENT;
 use stor_tests::medium::VolumeHandle;
 use stor_tests::volume::Volume;
@@ -69,7 +69,7 @@ pub(super) fn detach(site: &Site, name: &str) -> anyhow::Result<()> {
 
 /// The schedules that cover a volume.
 pub(super) fn schedules_of(site: &Site, name: &str) -> anyhow::Result<Vec<Schedule>> {
-    let volume: VolumeDetails = get(site, &format!("volume describe {name}"))?;
+    let volume: objects::Volume = get(site, &format!("volume describe {name}"))?;
     let mut all: Vec<Schedule> = get(site, "schedule list")?;
     all.retain(|one| volume.schedules.contains(&one.name));
     Ok(all)
@@ -275,9 +275,6 @@ impl Pair {
     }
 
     pub(super) fn drill(&mut self) -> anyhow::Result<Outcome> {
-        if !Site::has_command("mirror drill")? {
-            return Ok(Outcome::Refused);
-        }
         let (site, mut stamps) = (self.standby(), Stamps::new());
         let answer = site.storctl("mirror drill --group shop")?;
         if answer.outcome == Outcome::Done {
@@ -294,9 +291,9 @@ impl Pair {
                 "{WRONG_BYTE}: the drill has {stamps:?}"
             );
         }
-        let volumes: Vec<VolumeDetails> = get(site, "volume list")?;
+        let volumes: Vec<objects::Volume> = get(site, "volume list")?;
         ensure!(
-            volumes.iter().all(|one| !one.volume.name.ends_with("-drill")),
+            volumes.iter().all(|one| !one.name.ends_with("-drill")),
             "{NOT_DONE}: the drill has left clones: {}",
             answer.stderr
         );
@@ -309,7 +306,7 @@ impl Pair {
             ok(site, &format!("mirror delete {name}"))?;
         }
         if site
-            .get::<VolumeDetails>(&format!("volume describe {name}"))?
+            .get::<objects::Volume>(&format!("volume describe {name}"))?
             .is_some()
         {
             detach(site, name)?;

@@ -8,6 +8,7 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::time::{Duration, Instant};
 
+use stor_api::calls;
 use stor_api::client::{Client, Error, LOCAL_SOCKET, Options, SetupError};
 use stor_api::objects::{
     ControllerRole, JoinTokenSpec, MemberRole, NodeKind, NodeSpec, NodeState, PoolSpec, PoolState, TokenRole,
@@ -308,7 +309,7 @@ impl Cluster {
             }
         }
         // A token whose secret was not saved is useless, so replace it.
-        match self.client.delete_token(ADMIN_TOKEN_NAME).await {
+        match self.client.send(calls::delete_token(ADMIN_TOKEN_NAME)).await {
             Ok(()) | Err(Error::NotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -318,6 +319,7 @@ impl Cluster {
             days: None,
             nonce: None,
             tenant: None,
+            networks: Vec::new(),
         };
         let token = self.client.create_token(&spec).await?;
         Layout::write(&path, &format!("{}\n", token.token), 0o600)
@@ -340,7 +342,7 @@ impl Cluster {
                 tenant: None,
             };
             self.client
-                .create_node(&spec)
+                .send(calls::create_node(&spec))
                 .await
                 .map_err(|e| Failure::from(e).with_context(&format!("node {name}")))?;
             self.write_token(MemberRole::Node, name).await?;
@@ -354,7 +356,7 @@ impl Cluster {
             role,
             name: name.to_owned(),
         };
-        let token = self.client.create_join_token(&spec).await?;
+        let token = self.client.send(calls::create_join_token(&spec)).await?;
         Layout::write(&self.layout.token(name), &token.token, 0o600)
     }
 
@@ -396,7 +398,7 @@ impl Cluster {
                 ..PoolSpec::default()
             };
             self.client
-                .create_pool(&spec)
+                .send(calls::create_pool(&spec))
                 .await
                 .map_err(|e| Failure::from(e).with_context(&format!("pool {POOL} on {name}")))?;
         }

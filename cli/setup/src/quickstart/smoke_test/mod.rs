@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use stor_api::calls;
 use stor_api::client::{Error, Filter};
 use stor_api::name::TransportKind;
 use stor_api::objects::{Attachment, AttachmentSpec, Node, NodeKind, Volume};
@@ -99,7 +100,7 @@ async fn run_steps(cluster: &Cluster, reporter: &mut Reporter) -> Result<(), Fai
 /// Removes the mount, attachments and volume of an earlier run.
 async fn remove_leftovers(cluster: &Cluster) -> Result<(), Failure> {
     clean(cluster).await;
-    match cluster.client().delete_volume(VOLUME, false).await {
+    match cluster.client().send(calls::delete_volume(VOLUME, false)).await {
         Ok(()) => wait_until_deleted(&cluster.context(OPERATION_TIMEOUT), VOLUME).await,
         Err(Error::NotFound { .. }) => Ok(()),
         Err(error) => {
@@ -122,7 +123,11 @@ pub(crate) async fn clean(cluster: &Cluster) {
         return;
     };
     for attachment in volume.attachments {
-        let result = match cluster.client().detach(VOLUME, &attachment.node, false).await {
+        let result = match cluster
+            .client()
+            .send(calls::detach(VOLUME, &attachment.node, false))
+            .await
+        {
             Ok(()) => {
                 wait_until_detached(
                     &cluster.context(Duration::from_secs(30)),
@@ -146,7 +151,7 @@ async fn create(cluster: &Cluster, client: &Node, over_nbd: bool) -> StepResult<
     let spec = volumes::spec(cluster, VOLUME).await?;
     let context = cluster.context(OPERATION_TIMEOUT);
     let begin = Instant::now();
-    cluster.client().create_volume(&spec).await?;
+    cluster.client().send(calls::create_volume(&spec)).await?;
     wait_until_created(&context, VOLUME).await?;
     let create_time = begin.elapsed();
     let transport = over_nbd.then(|| TransportKind::Socket.to_string());
@@ -155,7 +160,10 @@ async fn create(cluster: &Cluster, client: &Node, over_nbd: bool) -> StepResult<
         transport,
         ..AttachmentSpec::default()
     };
-    cluster.client().attach(VOLUME, &attachment_spec).await?;
+    cluster
+        .client()
+        .send(calls::attach(VOLUME, &attachment_spec))
+        .await?;
     let attachment = wait_until_attached(&context, VOLUME, &client.name).await?;
     let total_time = begin.elapsed();
     let volume = cluster.client().volume(VOLUME).await?;
@@ -177,7 +185,10 @@ async fn create(cluster: &Cluster, client: &Node, over_nbd: bool) -> StepResult<
 
 async fn compare(cluster: &Cluster, access: &VolumeAccess) -> StepResult<()> {
     access.release(cluster.layout()).await?;
-    cluster.client().detach(VOLUME, CLIENT, false).await?;
+    cluster
+        .client()
+        .send(calls::detach(VOLUME, CLIENT, false))
+        .await?;
     wait_until_detached(&cluster.context(OPERATION_TIMEOUT), VOLUME, CLIENT).await?;
     let volume = cluster.client().volume(VOLUME).await?;
     let files: Vec<(String, PathBuf)> = volume
@@ -224,7 +235,10 @@ async fn verify_on_other_node(
         read_only: true,
         ..AttachmentSpec::default()
     };
-    cluster.client().attach(VOLUME, &attachment_spec).await?;
+    cluster
+        .client()
+        .send(calls::attach(VOLUME, &attachment_spec))
+        .await?;
     let attachment = wait_until_attached(&cluster.context(OPERATION_TIMEOUT), VOLUME, &node.name).await?;
     let remote_access = access.with_attachment(&attachment)?;
     let summary = remote_access.check(content, written).await?;
@@ -238,10 +252,16 @@ async fn verify_on_other_node(
 }
 
 async fn delete(cluster: &Cluster, volume: &Volume, node: &str) -> StepResult<()> {
-    cluster.client().detach(VOLUME, node, false).await?;
+    cluster.client().send(calls::detach(VOLUME, node, false)).await?;
     wait_until_detached(&cluster.context(OPERATION_TIMEOUT), VOLUME, node).await?;
-    cluster.client().delete_volume(VOLUME, false).await?;
-    wait_until_deleted(&cluster.context(OPERATION_TIMEOUT), VOLUME).await?;
+    cluster.client().send(calls::delete_volume(VOLUME, false)).await?;
+    // The trash keeps it under another name.
+    let kept = cluster.client().deleted_volume(&volume.id).await?.name;
+    cluster
+        .client()
+        .send(calls::purge_volume(&volume.id, false))
+        .await?;
+    wait_until_deleted(&cluster.context(OPERATION_TIMEOUT), &kept).await?;
     let remaining = volume
         .replicas
         .iter()

@@ -88,7 +88,7 @@ pub(crate) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
     let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
     let session = Session::new(context, format!("export of {label}"));
     let request = ExportRequest::new(session.id.clone(), volume.clone(), snapshot.clone());
-    if key_file.is_none() && !args.raw && context.client.volume_details(volume).await?.encrypted {
+    if key_file.is_none() && !args.raw && context.client.volume(volume).await?.encrypted {
         return Err(Failure::new(Exit::Usage, format!("volume {volume} is encrypted"))
             .help("pass --key-file to decrypt it, or --raw to export the ciphertext"));
     }
@@ -102,7 +102,7 @@ pub(crate) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
             None => create_file(path, format, args.force).map(|(image, sink)| (Some(image), sink))?,
         };
         let transfer = session
-            .retry(async || session.client.start_export(&request).await)
+            .retry(async || session.client.send(calls::start_export(&request)).await)
             .await?;
         let cipher = cipher(&transfer, key_file.as_ref())?;
         let mut transfer = session

@@ -31,9 +31,6 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `volume import`.
 #[derive(Debug, clap::Args)]
-// Nothing tells whether an existing volume holds this image, so the default differs from that of other commands.
-#[command(mut_arg("if_exists", |arg| arg.default_value("fail")
-    .help("If a volume has this name: keep it unchanged, whatever it holds, or fail with status 4")))]
 pub(crate) struct ImportArgs {
     /// Name of the new volume
     #[arg(value_parser = parse::volume_name)]
@@ -89,6 +86,7 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
         Ok(volume) if !matches!(volume.state, VolumeState::Creating | VolumeState::Deleting) => {
             let existing = args
                 .if_exists
+                .of_copy()
                 .check(&format!("volume {name}"), Some(&volume.created))?;
             return context.out.created([existing], &volume, |_| String::new());
         }
@@ -133,7 +131,12 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
         let stored = contents.encrypted.as_ref().unwrap_or(&contents.plain);
         let summary = ImportSummary::new(stored.to_hex(), contents.length);
         session
-            .retry(async || session.client.finish_import(&session.id, &summary).await)
+            .retry(async || {
+                session
+                    .client
+                    .send(calls::finish_import(&session.id, &summary))
+                    .await
+            })
             .await?;
         session
             .wait_for(TransferState::Complete, "verifying the replicas")
@@ -201,7 +204,7 @@ async fn start(session: &Session<'_>, request: &ImportRequest) -> Result<Transfe
     let started = Instant::now();
     loop {
         let result = session
-            .retry(async || session.client.start_import(request).await)
+            .retry(async || session.client.send(calls::start_import(request)).await)
             .await;
         match result.as_ref().err().and_then(|failure| failure.problem.as_ref()) {
             Some(problem) if problem.code() == NAME_BUSY && started.elapsed() < NAME_TIMEOUT => {

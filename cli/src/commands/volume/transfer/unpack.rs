@@ -33,13 +33,16 @@ pub(super) async fn open_raw(out: &Output, path: &Path, options: Options) -> Res
     let stem = [".gz", ".xz", ".zst"]
         .iter()
         .find_map(|suffix| file_name.strip_suffix(suffix));
-    let expects_footer =
-        !is_verbatim && Path::new(stem.unwrap_or(&file_name)).extension() == Some("vhd".as_ref());
+    let named = disk_image::format_of_name(stem.unwrap_or(&file_name)).filter(|_| !is_verbatim);
+    let expects_footer = named == Some(Format::Vhd);
     let mut source = blocking(move || Source::open(&path)).await?;
     if !is_verbatim && !disk_image::is_dmg(&source.footer) {
         source = blocking(move || decompress(source)).await?;
     }
     let mut format = options.format.unwrap_or_else(|| disk_image::format(&source.head));
+    if let (Some(named), None) = (named, options.format) {
+        check_name(&source, named, format)?;
+    }
     check_references(&source, format, options)?;
     if !matches!(format, Format::Raw | Format::Vhd) {
         qemu_img::check_installed().await?;
@@ -60,6 +63,12 @@ pub(super) async fn open_raw(out: &Output, path: &Path, options: Options) -> Res
         (Format::Raw, None) if disk_image::is_dmg(&source.footer) => format = Format::Dmg,
         (Format::Raw, None) if expects_footer => return Err(truncated(&source, "it has no VHD footer")),
         (Format::Raw, None) => {
+            if let Some(named) = named.filter(|named| *named != Format::Raw) {
+                let (name, format) = (&source.name, named.name());
+                return Err(Failure::new(Exit::Usage, format!("{name} is named like a {format} image, but has no {format} header"))
+                    .detail("It may be damaged, or only one of the files of a disk.")
+                    .help("import the file that describes the whole disk; if this one is a plain disk, add --format raw"));
+            }
             let needed = disk_image::partitions_end(&source.head).unwrap_or(0);
             require_length(&source, needed, "partition table")?;
             return Ok(source);
@@ -100,6 +109,19 @@ fn decompress(source: Source) -> Result<Source, Failure> {
     };
     Err(Failure::new(Exit::Usage, format!("{} is {what}", source.name))
         .help("unpack or download the disk image, or pass --format raw to import these bytes as they are"))
+}
+
+/// Refuses the header of another format than the name promises. A guest can write any header to its raw disk.
+fn check_name(source: &Source, named: Format, found: Format) -> Result<(), Failure> {
+    if [named, Format::Raw].contains(&found) || (named, found) == (Format::Qcow, Format::Qcow2) {
+        return Ok(());
+    }
+    let (name, named, found) = (&source.name, named.name(), found.name());
+    Err(Failure::new(
+        Exit::Usage,
+        format!("{name} is named like a {named} image, but has a {found} header"),
+    )
+    .help(format!("say which it is, with --format {found} or --format raw")))
 }
 
 fn check_references(source: &Source, format: Format, options: Options) -> Result<(), Failure> {

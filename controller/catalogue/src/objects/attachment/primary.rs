@@ -6,7 +6,6 @@ use stor_replication::volume_row::{Change, VolumeRow, decide};
 use super::{Attach, Attachment, Detach, Purpose, still_detaching};
 use crate::context::{Apply, ApplyResult, count};
 use crate::db::{query, statements};
-use crate::feature_version::DATA_GUARDS;
 use crate::objects::replica::view_rejected;
 use crate::objects::volume::{Intent, Volume, initializes};
 use crate::outcome::{Kind, Object, Outcome};
@@ -173,7 +172,6 @@ impl Apply<'_> {
         let volume = self.require_verified(attach.volume).await?;
         let (name, node) = (&volume.name, &attach.node);
         let object = Object::new(Kind::Attachment, format!("of volume {name} on {node}"));
-        self.require_feature_version(DATA_GUARDS, &object)?;
         volume.ensure_may(Intent::Detach)?;
         let Some(current) = volume.user_attachment(node).filter(|current| current.detaching) else {
             return Ok(Outcome::Unchanged);

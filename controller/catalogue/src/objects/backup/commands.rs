@@ -77,6 +77,9 @@ pub struct JobEnd {
     /// After a failed backup: delete what it has uploaded, instead of keeping that for the next one.
     #[serde(default)]
     pub discard: bool,
+    /// The job has failed for lack of space in the remote, so the deleted backups there are purged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_remote_full: bool,
     /// The job has failed because an object in the remote is missing or corrupt.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub found_damage: bool,

@@ -12,7 +12,6 @@ use uuid::Uuid;
 use super::{ASSIGN_BACKUP_JOB, InPlace, Job};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, statements};
-use crate::feature_version::VERDICTS;
 use crate::objects::attachment::Purpose;
 use crate::objects::backup;
 use crate::objects::snapshot::NewSnapshot;
@@ -154,7 +153,7 @@ impl Apply<'_> {
         let remaining = state
             .filter(|state| !succeeded && state.has_written)
             .map(|state| RestoreState { job: None, ..*state });
-        if !succeeded && remaining.is_none() && self.feature_version >= VERDICTS {
+        if !succeeded && remaining.is_none() {
             // The volume is unchanged and the snapshot may have failed, so the job must not point to it.
             let task = Task::Overwrite(Box::new(Overwrite {
                 previous: None,

@@ -6,11 +6,11 @@ use stor_backup::{BackupName, Description};
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use super::{Job, JobEnd, JobResult, subjects};
+use super::{EXPIRE_DELETED_BACKUPS, Job, JobEnd, JobResult, subjects};
 use crate::context::{Apply, ApplyError, ApplyResult};
 use crate::db::{Json, query, statements};
-use crate::feature_version::{BACKUP_CHECKS, BACKUPS, MIRRORS, SCHEDULE_CONTROLS, SITES, VERDICTS};
-use crate::objects::schedule::{self, Content};
+use crate::feature_version::DEFAULT_TRASH;
+use crate::objects::schedule::{self, Content, OwnedSnapshot};
 use crate::objects::volume::{self, Volume};
 use crate::objects::{backup, recovery};
 use crate::outcome::{Kind, Object, Outcome};
@@ -86,21 +86,20 @@ impl Apply<'_> {
     pub(crate) async fn finish_backup_job(&mut self, end: &JobEnd) -> ApplyResult {
         let job = self.job_on(end.id, end.node.as_deref()).await?;
         self.conclude(&job, &end.result).await?;
-        if self.feature_version >= BACKUP_CHECKS && !self.dry_run {
+        if !self.dry_run {
             self.update_backup_damage(&job, end).await?;
         }
         if end.found_rival
-            && self.feature_version >= MIRRORS
             && !self.dry_run
             && let Some(volume) = volume::volume(self.conn, VolumeId(subjects(&job.task).0)).await?
         {
             self.record_rival(&volume, &job.remote).await?;
         }
-        if let Some(seen) = end
-            .higher_sequence
-            .filter(|_| self.feature_version >= SITES && !self.dry_run)
-        {
+        if let Some(seen) = end.higher_sequence.filter(|_| !self.dry_run) {
             self.raise_sequence(seen).await?;
+        }
+        if end.is_remote_full && !self.dry_run {
+            self.run(EXPIRE_DELETED_BACKUPS, &job.remote).await?;
         }
         if end.discard {
             self.discard_upload(&job).await?;
@@ -117,14 +116,12 @@ impl Apply<'_> {
 
     /// Records the damage that a job has found, or forgets that of a backup that is now intact or deleted.
     async fn update_backup_damage(&mut self, job: &Job, end: &JobEnd) -> ApplyResult<()> {
-        if self.feature_version >= VERDICTS {
-            for backup in &end.cleared {
-                self.clear_backup_damage(&job.remote, Some(backup)).await?;
-            }
-            for (backup, snapshot) in &end.damaged {
-                let reason = format!("backup {backup} needs data that is missing or corrupt");
-                self.set_backup_damage(job, (backup, *snapshot), &reason).await?;
-            }
+        for backup in &end.cleared {
+            self.clear_backup_damage(&job.remote, Some(backup)).await?;
+        }
+        for (backup, snapshot) in &end.damaged {
+            let reason = format!("backup {backup} needs data that is missing or corrupt");
+            self.set_backup_damage(job, (backup, *snapshot), &reason).await?;
         }
         match (&job.task, &end.result.error) {
             (Task::Verify(_) | Task::Restore { .. } | Task::Overwrite(_), Some(reason))
@@ -208,10 +205,9 @@ impl Apply<'_> {
             Ok(())
         } else {
             self.record_job_end(job, result).await?;
-            if self.feature_version >= SCHEDULE_CONTROLS {
-                self.update_recent_backups(job, result).await?;
-                self.update_schedule_checks(job, result).await?;
-            }
+            self.update_recent_backups(job, result).await?;
+            self.finish_purge(job, result).await?;
+            self.update_schedule_checks(job, result).await?;
             if let Some(task) = job.overwrite() {
                 self.end_overwrite(job, task, result.error.is_none()).await?;
             }
@@ -254,28 +250,27 @@ impl Apply<'_> {
         self.record_job_end(&job, &result).await
     }
 
-    async fn record_job_end(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
+    pub(super) async fn store_job_end(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         let stored = JobResult {
             finished: self.at.clone(),
-            downloaded_bytes: result
-                .downloaded_bytes
-                .filter(|_| self.feature_version >= MIRRORS),
-            unverified: result.unverified && self.feature_version >= VERDICTS,
             ..result.clone()
         };
         self.run(END_BACKUP_JOB, (Json(&stored), self.index, job.id))
             .await?;
-        self.run(TRIM_BACKUP_JOBS, MAX_FINISHED_JOBS).await?;
+        self.run(TRIM_BACKUP_JOBS, MAX_FINISHED_JOBS).await
+    }
+
+    async fn record_job_end(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
+        self.store_job_end(job, result).await?;
         if let Some(node) = &job.node {
             self.touch(node).await?;
         }
-        if result.error.is_none() && !stored.unverified && self.is_routine_job(job).await? {
+        if result.error.is_none() && !result.unverified && self.is_routine_job(job).await? {
             return Ok(());
         }
         let (name, remote) = (&job.backup, &job.remote);
         // Every new backup uploads at least its manifest.
-        let is_repeated =
-            self.feature_version >= BACKUP_CHECKS && result.error.is_none() && result.uploaded_bytes == 0;
+        let is_repeated = result.error.is_none() && result.uploaded_bytes == 0;
         let (kind, verb) = match &job.task {
             Task::Backup(_) if is_repeated => ("backup-created", "already complete, so nothing was copied"),
             Task::Backup(_) => ("backup-created", "created"),
@@ -285,7 +280,7 @@ impl Apply<'_> {
             Task::Delete(_) => ("backup-deleted", "deleted"),
         };
         let (severity, kind, message) = match &result.error {
-            None if stored.unverified => (
+            None if result.unverified => (
                 Severity::Warning,
                 kind,
                 format!(
@@ -348,7 +343,7 @@ impl Apply<'_> {
     }
 
     /// Keeps only the snapshot of the schedule's latest successful backup, against which the next one finds the
-    /// changed blocks. A deleted volume has no next backup.
+    /// changed blocks. A run on request leaves the scheduled one too. A deleted volume has no next backup.
     async fn release_snapshots(&mut self, backup: &Description, succeeded: bool) -> ApplyResult<()> {
         if recovery::must_retain(self.conn).await? {
             return Ok(());
@@ -356,10 +351,15 @@ impl Apply<'_> {
         let latest = SnapshotId(backup.snapshot_id);
         let volume = volume::volume(self.conn, VolumeId(backup.volume_id)).await?;
         let is_deleted = volume.is_some_and(|volume| volume.deletion_deferred && volume.trash.is_none());
-        for snapshot in schedule::series_of(self.conn, latest).await? {
+        let series = schedule::series_of(self.conn, latest).await?;
+        let is_requested = |one: &OwnedSnapshot| one.id == latest && one.is_requested;
+        let spares_scheduled = self.feature_version >= DEFAULT_TRASH && series.iter().any(is_requested);
+        for snapshot in series {
+            let is_displaced =
+                succeeded && snapshot.id != latest && (snapshot.is_requested || !spares_scheduled);
             // After a catalogue restore, a snapshot that is marked as failed may be complete.
             let is_useless = snapshot.id == latest && !succeeded && snapshot.content != Content::Uncertain;
-            if is_deleted || is_useless || succeeded && snapshot.id != latest {
+            if is_deleted || is_useless || is_displaced {
                 self.delete_snapshot_if_unused(snapshot.id).await?;
             }
         }
@@ -379,10 +379,8 @@ impl Apply<'_> {
 
     /// Deletes the [`Self::disposable_snapshots`].
     pub(crate) async fn release_scheduled_snapshots(&mut self, volume: &Volume) -> ApplyResult<()> {
-        if self.feature_version >= BACKUPS {
-            for id in self.disposable_snapshots(volume).await? {
-                self.delete_snapshot_if_unused(id).await?;
-            }
+        for id in self.disposable_snapshots(volume).await? {
+            self.delete_snapshot_if_unused(id).await?;
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ mod commands;
 mod in_place;
 mod job;
 mod request;
+mod trash;
 
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
@@ -25,6 +26,7 @@ use crate::db::{Loading, Result, json, query, statements, uuid};
 pub use commands::*;
 use job::ASSIGN_BACKUP_JOB;
 use request::subjects;
+pub use trash::*;
 
 statements! {
     BACKUP_JOB = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
@@ -53,13 +55,17 @@ statements! {
     RESTORE_TARGETS = "SELECT target FROM backup_jobs INDEXED BY backup_jobs_queue \
         WHERE ended IS NULL AND target IS NOT NULL";
     /// Up to `?2` queued jobs after `?1` that wait for no other job. A volume's backups start in order. Only one
-    /// job at a time changes its backups in a remote, and none deletes a backup that is being read.
+    /// job at a time changes its backups in a remote, and none deletes a backup that is being read. A backup
+    /// waits for an earlier deletion of its name.
     READY_BACKUP_JOBS = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
         FROM backup_jobs j WHERE ended IS NULL AND node IS NULL AND target IS NULL AND id > ?1 \
         AND NOT EXISTS (SELECT 1 FROM backup_jobs o WHERE o.ended IS NULL AND o.volume = j.volume \
         AND o.remote = j.remote AND (j.kind IN ('backup', 'delete') AND o.kind IN ('backup', 'delete') AND o.node IS NOT NULL \
         OR j.kind = 'backup' AND o.kind = 'backup' AND o.id < j.id \
         OR j.kind = 'delete' AND o.kind IN ('restore', 'verify') AND instr(j.snapshots, o.snapshots))) \
+        AND NOT (j.kind = 'backup' AND j.schedule IS NULL AND EXISTS (SELECT 1 FROM backup_jobs o INDEXED BY backup_jobs_queue \
+        WHERE o.ended IS NULL AND o.id < j.id AND o.kind = 'delete' \
+        AND (o.remote, o.volume_name, o.names) = (j.remote, j.volume_name, j.names))) \
         AND NOT (j.kind = 'delete' AND (EXISTS (SELECT 1 FROM backup_jobs o WHERE o.schedule = j.schedule \
         AND o.ended IS NULL AND o.volume = j.volume AND o.kind = 'verify') \
         OR EXISTS (SELECT 1 FROM schedules s CROSS JOIN backup_jobs o WHERE s.id = j.schedule AND s.spec ->> 'group' \

@@ -9,8 +9,9 @@ use uuid::Uuid;
 use super::{BackupRestore, NewBackup, NewJob};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, query, statements};
-use crate::feature_version::{BACKUP_CHECKS, MIRRORS, SITES};
+use crate::feature_version::GRANTED_ACCESS;
 use crate::objects::snapshot::{self, Snapshot};
+use crate::objects::tenant;
 use crate::objects::volume::{self, VolumePhase};
 use crate::objects::{backup, cluster};
 use crate::outcome::{Kind, Object, Outcome};
@@ -82,9 +83,6 @@ impl Apply<'_> {
         let new = &job.subject;
         self.require_remote(&job.remote).await?;
         let object = Object::new(Kind::Backup, format!("{}@{}", new.volume, new.name));
-        if full {
-            self.require_feature_version(BACKUP_CHECKS, &object)?;
-        }
         let existing = snapshot::snapshot_named(self.conn, &new.volume, &new.name).await?;
         let existing = existing.filter(|one| one.is_live() && self.can_see(one.tenant.as_deref()));
         if let Some(snapshot) = &existing {
@@ -142,18 +140,21 @@ impl Apply<'_> {
             full,
             ..Description::default()
         };
-        if self.feature_version >= MIRRORS {
-            self.add_lineage(&snapshot, &mut description).await?;
+        if let Some(name) = snapshot
+            .tenant
+            .as_ref()
+            .filter(|_| self.feature_version >= GRANTED_ACCESS)
+        {
+            description.tenant_id = tenant::tenant(self.conn, name).await?.map(|one| one.id);
         }
+        self.add_lineage(&snapshot, &mut description).await?;
         if let Some(volume) = volume::volume(self.conn, snapshot.volume).await? {
             description.replicas = u8::try_from(volume.lasting_replicas()).unwrap_or(u8::MAX);
             description.class.clone_from(&volume.spec.class);
             description.properties.clone_from(&volume.properties);
             description.sector_size = volume.format.sector_size;
             description.wrapped_key.clone_from(&volume.format.wrapped_key);
-            if self.feature_version >= SITES {
-                self.add_configuration(&volume, job.1, &mut description).await?;
-            }
+            self.add_configuration(&volume, job.1, &mut description).await?;
         }
         self.insert_backup_job(job, &Task::Backup(description)).await
     }

@@ -7,7 +7,6 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use super::Loss;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, statements};
-use crate::feature_version::{CHECKSUMS, VERDICTS};
 use crate::objects::scrub::{Scrub, StartScrub};
 use crate::objects::snapshot::Snapshot;
 use crate::objects::volume;
@@ -31,7 +30,7 @@ impl Apply<'_> {
             return Ok(());
         };
         let damage = &volume.damage;
-        if self.feature_version >= VERDICTS && volume.has_checksums() {
+        if volume.has_checksums() {
             self.set_inherited_loss(snapshot, &damage.lost.keys().collect::<Vec<_>>())
                 .await?;
             for id in members.iter().filter(|id| snapshot.replicas.contains_key(id)) {
@@ -41,7 +40,7 @@ impl Apply<'_> {
             }
         }
         let count = volume.scrub.as_ref().map_or(0, Scrub::mismatches);
-        if count == 0 || self.feature_version < CHECKSUMS {
+        if count == 0 {
             return Ok(());
         }
         self.run(SET_SNAPSHOT_MISMATCHES, (count, snapshot.id)).await?;
@@ -70,7 +69,7 @@ impl Apply<'_> {
     ) -> ApplyResult<()> {
         let volume = self.require_volume(id).await?;
         let source = volume::volume(self.conn, snapshot.volume).await?;
-        let loss = loss.filter(|_| self.feature_version >= VERDICTS && volume.has_checksums());
+        let loss = loss.filter(|_| volume.has_checksums());
         let may_be_damaged = source.is_some_and(|source| !source.damage.lost.is_empty())
             || snapshot
                 .replicas

@@ -4,18 +4,17 @@
 //! The transport, the scrub interval, the timeouts, the locality and the time in the trash are always read from
 //! the class, so they apply to all its volumes.
 
-use super::{ClassTimeouts, StoredClassSpec};
+use super::StoredClassSpec;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, statements};
-use crate::feature_version::{CLASS_TIMEOUTS, PLACEMENT_CONTROLS};
 use crate::objects::class;
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
     INSERT_CLASS = "INSERT INTO classes (name, replicas, tags, revision) VALUES (?, 0, '[]', 0)";
     UPDATE_CLASS = "UPDATE classes SET replicas = ?, pool = ?, tags = ?, transport = ?, spread = ?, together = ?, \
-        scrub_days = ?, sector_size = ?, checksums = ?, timeouts = ?, locality = ?, keep_deleted = ?, revision = ? \
-        WHERE name = ?";
+        scrub_days = ?, sector_size = ?, checksums = ?, timeouts = ?, locality = ?, keep_deleted = ?, trash_off = ?, \
+        revision = ? WHERE name = ?";
     /// Pins the volumes of a class to its current rules, unless they are pinned to earlier ones.
     PIN_CLASS = "UPDATE volumes SET pinned_class = ? WHERE class = ? AND pinned_class IS NULL";
     pub(crate) REVISE_CLASS_VOLUMES = "UPDATE volumes SET revision = ? WHERE class = ?";
@@ -28,9 +27,6 @@ statements! {
 impl Apply<'_> {
     pub(crate) async fn change_class(&mut self, spec: &StoredClassSpec, expect: Option<u64>) -> ApplyResult {
         let object = Object::new(Kind::Class, &spec.name);
-        self.require_feature_version(PLACEMENT_CONTROLS, &object)?;
-        self.require_sector_size_support(spec.sector_size, &object)?;
-        self.require_timeout_support(spec.timeouts, &object)?;
         let Some(class) = class::class(self.conn, &spec.name).await? else {
             return Err(object.not_found());
         };
@@ -69,14 +65,9 @@ impl Apply<'_> {
                 spec.locality,
                 spec.keep_deleted.unwrap_or(0),
             ),
-            (self.index, &spec.name),
+            (spec.keep_deleted == Some(0), self.index, &spec.name),
         );
         self.run(UPDATE_CLASS, values).await
-    }
-
-    /// Rejects timeouts that an older controller would ignore.
-    fn require_timeout_support(&self, timeouts: ClassTimeouts, object: &Object) -> ApplyResult<()> {
-        self.require_feature_version(if timeouts.is_default() { 0 } else { CLASS_TIMEOUTS }, object)
     }
 
     /// Marks the volumes of a class as changed, so that their engines receive its new timeouts.
@@ -89,8 +80,6 @@ impl Apply<'_> {
 
     pub(crate) async fn create_class(&mut self, spec: &StoredClassSpec) -> ApplyResult {
         let object = Object::new(Kind::Class, &spec.name);
-        self.require_sector_size_support(spec.sector_size, &object)?;
-        self.require_timeout_support(spec.timeouts, &object)?;
         if let Some(class) = class::class(self.conn, &spec.name).await? {
             if class.spec == *spec {
                 return Ok(Outcome::Unchanged);

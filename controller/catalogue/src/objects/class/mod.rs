@@ -8,18 +8,21 @@ use sqlx::{FromRow, Row, SqliteConnection};
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, Result, json, query, statements};
-use crate::feature_version::{CHECKSUMS, CLASS_TIMEOUTS, LOCALITY, TRASH, VOLUME_FORMATS, when};
 use crate::objects::volume::RateLimits;
 use crate::outcome::{Kind, Object};
 
 pub(crate) use change::*;
 
 statements! {
+    TENANT_VOLUMES_BY_CLASS = "SELECT class, COUNT(*) FROM volumes WHERE tenant = ? AND class IS NOT NULL \
+        AND expendable = 0 GROUP BY class";
     CLASSES_PAGE = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, c.checksums, c.timeouts, c.locality, c.keep_deleted, c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.checksums, c.timeouts, c.locality, IIF(c.trash_off, 0, NULLIF(c.keep_deleted, 0)) AS keep_deleted, \
+        c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name > ? ORDER BY c.name LIMIT ?";
     CLASS = "SELECT c.name, c.replicas, c.pool, c.tags, c.transport, c.spread, c.together, c.scrub_days, c.revision, \
-        c.sector_size, c.checksums, c.timeouts, c.locality, c.keep_deleted, c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
+        c.sector_size, c.checksums, c.timeouts, c.locality, IIF(c.trash_off, 0, NULLIF(c.keep_deleted, 0)) AS keep_deleted, \
+        c.ceiling, COALESCE(t.count, 0) AS volumes FROM classes c \
         LEFT JOIN totals t ON t.kind = 'class' AND t.name = c.name WHERE c.name = ?";
 }
 
@@ -52,7 +55,7 @@ impl FromRow<'_, SqliteRow> for Class {
                 sector_size: row.try_get("sector_size")?,
                 timeouts: json(row, "timeouts")?,
                 locality: row.try_get("locality")?,
-                keep_deleted: Some(row.try_get("keep_deleted")?).filter(|seconds| *seconds > 0),
+                keep_deleted: row.try_get("keep_deleted")?,
             },
             ceiling: json(row, "ceiling")?,
             volumes: row.try_get("volumes")?,
@@ -113,21 +116,12 @@ pub struct StoredClassSpec {
     /// Whether new volumes get checksums. `None`: if the cluster supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<bool>,
-    /// Seconds for which a deleted volume stays in the trash. Never 0.
+    /// Seconds for which a deleted volume stays in the trash. `None` selects the default trash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_deleted: Option<u64>,
 }
 
 impl StoredClassSpec {
-    /// The feature version from which every controller knows these settings.
-    pub(crate) fn required_version(&self) -> u32 {
-        when(self.sector_size.is_some(), VOLUME_FORMATS)
-            .max(when(!self.timeouts.is_default(), CLASS_TIMEOUTS))
-            .max(when(self.checksums.is_some(), CHECKSUMS))
-            .max(when(self.locality, LOCALITY))
-            .max(when(self.keep_deleted.is_some(), TRASH))
-    }
-
     /// Whether both place the replicas of a volume by the same rules.
     pub fn places_like(&self, other: &Self) -> bool {
         (self.replicas, &self.pool, &self.tags) == (other.replicas, &other.pool, &other.tags)
@@ -198,6 +192,16 @@ pub fn classes_page<'a>(
 /// Loads a class by name.
 pub fn class<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Class>> {
     query(CLASS, name).optional(conn)
+}
+
+/// Makes `classes` count only the volumes of a tenant.
+pub async fn count_for(conn: &mut SqliteConnection, tenant: &str, classes: &mut [Class]) -> Result<()> {
+    let counts: Vec<(String, u64)> = query(TENANT_VOLUMES_BY_CLASS, tenant).all(conn).await?;
+    for class in classes {
+        let own = counts.iter().find(|(name, _)| *name == class.spec.name);
+        class.volumes = own.map_or(0, |(_, count)| *count);
+    }
+    Ok(())
 }
 
 impl Apply<'_> {

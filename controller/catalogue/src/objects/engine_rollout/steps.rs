@@ -6,7 +6,6 @@ use stor_api::objects::Severity;
 use super::{ChangeEnd, ChangeState, NewRollout, Rollout, RolloutPhase, RolloutStep};
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, statements, stored_text};
-use crate::feature_version::ENGINE_ROLLOUTS;
 use crate::objects::{cluster, engine_rollout};
 use crate::outcome::{Kind, Object, Outcome};
 
@@ -167,7 +166,6 @@ impl Apply<'_> {
     async fn running_rollout(&mut self) -> ApplyResult<(Object, Option<Rollout>)> {
         let id = cluster::cluster_id(self.conn).await?.unwrap_or_default();
         let object = Object::new(Kind::Cluster, id.to_string());
-        self.require_feature_version(ENGINE_ROLLOUTS, &object)?;
         let rollout = engine_rollout::rollout(self.conn).await?;
         Ok((object, rollout.filter(|rollout| rollout.phase.is_running())))
     }

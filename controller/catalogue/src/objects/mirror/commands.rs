@@ -5,7 +5,6 @@ use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
 use super::Configuration;
-use crate::feature_version::{FRESH_GENERATIONS, MIRRORS, SITES, when};
 use crate::objects::backup::InPlace;
 use crate::objects::schedule::StoredScheduleSpec;
 use crate::objects::snapshot::RollBack;
@@ -33,15 +32,6 @@ pub struct SwitchMirrors {
     pub switch: Switch,
     /// The volumes, each at most once.
     pub volumes: Vec<SwitchedVolume>,
-}
-
-impl SwitchMirrors {
-    pub(crate) fn required_version(&self) -> u32 {
-        let any = |uses: fn(&SwitchedVolume) -> bool| self.volumes.iter().any(uses);
-        MIRRORS
-            .max(when(any(|one| one.has_conflict), SITES))
-            .max(when(any(|one| one.generation.is_some()), FRESH_GENERATIONS))
-    }
 }
 
 /// A change of role.
@@ -124,16 +114,6 @@ pub enum MirrorStep {
     Fail(String),
     /// Forgets an error, because the standby has nothing left to do.
     Recover,
-}
-
-impl MirrorStep {
-    pub(crate) fn required_version(&self) -> u32 {
-        match self {
-            Self::Observe(found) if found.configuration.is_some() || found.promotion_risk.is_some() => SITES,
-            Self::Recover => SITES,
-            _ => MIRRORS,
-        }
-    }
 }
 
 /// What a remote says about a mirror.

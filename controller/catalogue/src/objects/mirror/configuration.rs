@@ -7,7 +7,6 @@ use stor_backup::{Description, MAX_DESCRIPTION_BYTES};
 use uuid::Uuid;
 
 use crate::context::{Apply, ApplyError, ApplyResult};
-use crate::feature_version::SITES;
 use crate::objects::remote;
 use crate::objects::schedule::{self, StoredScheduleSpec, Target};
 use crate::objects::volume::{RateLimits, StoredVolumeSpec, Volume};
@@ -245,7 +244,7 @@ impl Apply<'_> {
             self.store_properties(volume.row.volume, &properties).await?;
         }
 
-        let Some(new) = VolumeSettings::of_backup(new).filter(|_| self.feature_version >= SITES) else {
+        let Some(new) = VolumeSettings::of_backup(new) else {
             return Ok(());
         };
         let (name, old) = (

@@ -307,8 +307,8 @@ impl Apply<'_> {
         self.store_properties(volume.row.volume, &properties).await
     }
 
-    /// What release 0.3.0 does instead, and what remains until a poll has found a configuration: a volume that no schedule
-    /// backs up joins a schedule with the name of its source's.
+    /// Stands in until a poll has found a configuration: a volume that no schedule backs up joins a schedule with the
+    /// name of its source's.
     pub(super) async fn resume_backups(&mut self, mirror: &Mirror, volume: &Volume) -> ApplyResult<()> {
         let mut schedules = schedule::schedules(self.conn).await?;
         schedules.retain(|one| one.spec.remote.as_ref() == Some(&mirror.remote));

@@ -9,14 +9,28 @@ use uuid::Uuid;
 
 use super::{AdvanceMirrors, Mirror, MirrorStep, Point};
 use crate::context::{Apply, ApplyResult, expect_revision};
-use crate::feature_version::{SITES, VERDICTS};
+use crate::feature_version::GRANTED_ACCESS;
 use crate::objects::backup::{Job, JobResult};
 use crate::objects::mirror;
 use crate::objects::snapshot::{self, SnapshotPhase};
+use crate::objects::tenant;
 use crate::objects::volume::{self, Intent, RestoreState, Volume};
 use crate::outcome::{Kind, Object, Outcome};
 
 impl Apply<'_> {
+    /// Gives the tenant of a standby the backups that its counterpart makes in the primary's cluster. After a failover,
+    /// that is a tenant which had made none when the mirror was set up.
+    async fn follow_tenant(&mut self, standby: &Volume, backup: &Description) -> ApplyResult<()> {
+        if let (Some(name), Some(from)) = (&standby.spec.tenant, tenant::maker_of(backup))
+            && backup.backup.tenant == standby.spec.tenant
+            && self.feature_version >= GRANTED_ACCESS
+            && let Some(own) = tenant::tenant(self.conn, name).await?
+        {
+            self.inherit_backups(own, &from).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) async fn advance_mirrors(&mut self, request: &AdvanceMirrors) -> ApplyResult {
         let mut checked = Vec::new();
         for (id, expect) in &request.mirrors {
@@ -101,11 +115,12 @@ impl Apply<'_> {
                 let staged = mirror.staged.take();
                 if let Some(point) = &staged {
                     // A rejoin also gives up the changes that the volume has had as a primary.
-                    let diverged = mirror.applied.as_ref().filter(|_| self.feature_version >= SITES);
+                    let diverged = mirror.applied.as_ref();
                     let old = mirror.followed().or(diverged.map(|own| &own.record.description));
                     self.adopt_settings(volume, old, &point.record.description)
                         .await?;
                     mirror.source.clone_from(&point.record.description.backup.volume);
+                    self.follow_tenant(volume, &point.record.description).await?;
                 }
                 mirror.set_applied(staged);
                 mirror.error = None;
@@ -127,8 +142,7 @@ impl Apply<'_> {
     /// Queues the backup that carries the marker. A retry uses the same snapshot, because its record may exist. It
     /// takes a new one if a lost sector has kept that from being backed up, and the volume has been repaired since.
     async fn announce(&mut self, mut mirror: Mirror, volume: &Volume, id: Uuid) -> ApplyResult<()> {
-        let may_be_repaired =
-            self.feature_version >= VERDICTS && mirror.handover().is_none() && volume.damage.lost.is_empty();
+        let may_be_repaired = mirror.handover().is_none() && volume.damage.lost.is_empty();
         if let Some(lost) = mirror.handover().cloned() {
             (mirror.lineage.marker, mirror.marker_group) = (lost.lineage.marker, lost.group);
             mirror.marker_snapshot = mirror.applied.take().map(|point| point.snapshot);

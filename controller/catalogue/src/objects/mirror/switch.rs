@@ -6,7 +6,6 @@ use uuid::Uuid;
 
 use super::{Mirror, Switch, SwitchMirrors, SwitchedVolume};
 use crate::context::{Apply, ApplyResult, stale_placement};
-use crate::feature_version::SITES;
 use crate::objects::snapshot::MAX_GROUP_SIZE;
 use crate::objects::volume::{Intent, RestoreState, Volume};
 use crate::objects::{cluster, mirror};
@@ -173,7 +172,7 @@ impl Apply<'_> {
             generation,
             parent: parent.branch(),
             parent_snapshot: parent.snapshot_id,
-            parent_sequence: parent.sequence.filter(|_| self.feature_version >= SITES),
+            parent_sequence: parent.sequence,
             at: self.at.to_string(),
         };
         mirror.lineage = parent.lineage;

@@ -53,7 +53,7 @@ pub struct ReportedNodeInfo {
     pub boot_id: String,
     /// The result of probing each transport.
     pub transports: Vec<Probe>,
-    /// The satellite runs with `--rejoin`. Requires [`crate::feature_version::NODE_EXPIRY`].
+    /// The satellite runs with `--rejoin`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rejoins: bool,
 }
@@ -78,7 +78,7 @@ pub struct ChangeNode {
     pub expect: Option<u64>,
     /// The properties to set.
     pub properties: BTreeMap<String, String>,
-    /// The new address. Requires [`crate::feature_version::FAULT_RECOVERY`].
+    /// The new address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
 }

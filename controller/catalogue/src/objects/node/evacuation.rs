@@ -6,7 +6,6 @@ use stor_api::objects::Severity;
 use super::{EvacuationMode, NodeKind};
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::statements;
-use crate::feature_version::{PLACEMENT_CONTROLS, PROTECTION};
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
@@ -22,7 +21,6 @@ impl Apply<'_> {
         cordoned: bool,
     ) -> ApplyResult {
         let object = Object::new(Kind::Node, name);
-        self.require_feature_version(PLACEMENT_CONTROLS, &object)?;
         let node = self.require_node(name).await?;
         expect_revision(&object, expect, node.revision)?;
         if node.cordoned == cordoned {
@@ -58,7 +56,7 @@ impl Apply<'_> {
         }
         let values = (mode.map(EvacuationMode::word), self.index, name);
         self.run(SET_NODE_EVACUATION, values).await?;
-        if self.feature_version >= PROTECTION && mode == Some(EvacuationMode::Lost) {
+        if mode == Some(EvacuationMode::Lost) {
             // A rollback on another node may be waiting for this one.
             self.touch_all().await?;
         }

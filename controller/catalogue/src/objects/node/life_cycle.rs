@@ -6,9 +6,7 @@ use super::{Node, NodeKind, ReportedNodeInfo, StoredNodeSpec};
 use crate::Time;
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{Json, query, statements};
-use crate::feature_version::{FAULT_RECOVERY, NODE_EXPIRY};
 use crate::objects::ca::MAX_EXPIRED_KEYS;
-use crate::objects::replica::pending_cleanup;
 use crate::objects::{enrollment, node};
 use crate::outcome::{Kind, Object, Outcome};
 
@@ -30,7 +28,7 @@ statements! {
         JOIN replicas r ON r.volume = v.id WHERE r.node = ?2 AND v.owner IS NOT NULL \
         UNION SELECT g.node FROM guests g JOIN replicas r ON r.volume = g.volume WHERE r.node = ?2)";
     NODE_POOLS = "SELECT COUNT(*) FROM pools WHERE node = ?";
-    NODE_REPLICAS = "SELECT COUNT(*) FROM replicas WHERE node = ?";
+    NODE_REPLICAS = "SELECT COALESCE(SUM(replicas), 0) FROM pool_totals WHERE node = ?";
     NODE_OWNED = "SELECT name FROM volumes WHERE owner = ?1 \
         OR id IN (SELECT volume FROM guests WHERE node = ?1 AND cut_off = 0) \
         ORDER BY name LIMIT 1";
@@ -88,10 +86,7 @@ impl Apply<'_> {
         let node = self.require_node(name).await?;
         let object = Object::new(Kind::Node, name);
         expect_revision(&object, expect, node.revision)?;
-        // An older controller ignores the field, and all must apply the entry alike.
-        let address = address
-            .filter(|_| self.feature_version >= FAULT_RECOVERY)
-            .unwrap_or(&node.address);
+        let address = address.unwrap_or(&node.address);
         let mut properties = node.properties.clone();
         for (key, value) in changes {
             if value.is_empty() {
@@ -133,16 +128,10 @@ impl Apply<'_> {
             return Err(object.in_use(format!("it has {}", count(pools, "pool"))));
         }
         self.ensure_node_unused(name).await?;
-        self.abandon_snapshot_replicas(&object, (name, None), force)
-            .await?;
-        let tombstones = self.tombstones_on(name, None).await?;
-        if !tombstones.is_empty() && !force {
-            return Err(pending_cleanup(&object, &tombstones));
-        }
+        self.abandon_storage(&object, (name, None), force).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.abandon_tombstones(&tombstones).await?;
         self.remove_identity("node", name).await?;
         for statement in [DELETE_NODE_POOLS, DELETE_NODE] {
             self.run(statement, name).await?;
@@ -171,7 +160,6 @@ impl Apply<'_> {
     /// Deletes an offline node. Its key is revoked until [`MAX_EXPIRED_KEYS`] later nodes have expired.
     pub(crate) async fn expire_node(&mut self, name: &str, offline_since: &Time) -> ApplyResult {
         let object = Object::new(Kind::Node, name);
-        self.require_feature_version(NODE_EXPIRY, &object)?;
         let node = self.require_node(name).await?;
         if !node.can_expire() || node.offline_since.as_ref() != Some(offline_since) {
             let state = format!("cannot rejoin, or has been connected since {offline_since}");
@@ -194,10 +182,8 @@ impl Apply<'_> {
 
     pub(crate) async fn node_reported(&mut self, name: &str, info: &ReportedNodeInfo) -> ApplyResult {
         let node = self.require_node(name).await?;
-        // An older controller ignores the field, and all must apply the entry alike.
-        let rejoins = info.rejoins && self.feature_version >= NODE_EXPIRY;
         let same = node.data_address == info.data_address
-            && node.rejoins == rejoins
+            && node.rejoins == info.rejoins
             && node.version.as_ref() == Some(&info.version)
             && node.boot_id.as_ref() == Some(&info.boot_id)
             && node.transports == info.transports;
@@ -212,7 +198,7 @@ impl Apply<'_> {
             &info.version,
             &info.boot_id,
             Json(&info.transports),
-            rejoins,
+            info.rejoins,
             self.index,
             name,
         );

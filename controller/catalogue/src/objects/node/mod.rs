@@ -12,7 +12,6 @@ use sqlx::{FromRow, Row, SqliteConnection};
 use crate::Time;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, Loading, Result, json, optional, parsed, query, statements, words};
-use crate::feature_version::CHECKSUM_LOG;
 use crate::objects::volume::Volume;
 pub use commands::*;
 
@@ -85,7 +84,7 @@ impl Node {
         self.tenant.is_some() && self.kind == NodeKind::Diskless && self.address == self.name
     }
 
-    /// Whether the node can return by itself after it is deleted. A satellite of release 0.1.0 cannot.
+    /// Whether the node can return by itself after it is deleted.
     pub fn can_expire(&self) -> bool {
         self.is_self_registered() && self.rejoins
     }
@@ -165,10 +164,11 @@ pub fn nodes_online(conn: &mut SqliteConnection) -> Loading<'_, Vec<String>> {
     query(NODES_ONLINE, ()).values(conn)
 }
 
-/// Returns whether every controller, and every node with a pool, runs a release that knows the checksum log.
+/// Returns whether every node with a pool has last run a release that knows the checksum log. This decides which rows
+/// some commands touch, so it must stay as long as the rules of feature version 25 do.
 pub async fn allows_checksum_log(conn: &mut SqliteConnection) -> Result<bool> {
     let older: Vec<String> = query(NODES_WITHOUT_CHECKSUM_LOG, ()).values(conn).await?;
-    Ok(older.is_empty() && super::cluster::feature_version(conn).await? >= CHECKSUM_LOG)
+    Ok(older.is_empty())
 }
 
 /// Loads the nodes whose desired state may have changed after log entry `after`, each with the index of its

@@ -28,7 +28,7 @@ pub struct Device {
     pub model: String,
     /// Serial number.
     pub serial: String,
-    /// Additional identifiers. Older satellites do not report them.
+    /// Additional identifiers, if they were recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<DiskIdentity>,
     /// Permission to wipe the disk. Without it, the disk is only used if it is empty.

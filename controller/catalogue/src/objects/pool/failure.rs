@@ -11,7 +11,6 @@ use super::{StoredPoolSpec, pool_object};
 use crate::Time;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, from_columns, query, statements, uuid};
-use crate::feature_version::FAULT_RECOVERY;
 use crate::objects::node::{self, EvacuationMode};
 use crate::objects::snapshot::{self, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
 use crate::objects::volume::{self, Volume, VolumeFilter, VolumePhase};
@@ -82,7 +81,6 @@ pub fn lost_replicas(conn: &mut SqliteConnection) -> Loading<'_, Vec<LostReplica
 impl Apply<'_> {
     pub(crate) async fn pool_failure(&mut self, name: &str, node: &str, failed: bool) -> ApplyResult {
         let object = pool_object(name, node);
-        self.require_feature_version(FAULT_RECOVERY, &object)?;
         let pool = self.require_pool(name, node).await?;
         if !pool.ready || self.pool_has_failed(name, node).await? == failed {
             return Ok(Outcome::Unchanged);
@@ -110,7 +108,6 @@ impl Apply<'_> {
     ) -> ApplyResult {
         let (name, node) = (spec.name.as_str(), spec.node.as_str());
         let object = pool_object(name, node);
-        self.require_feature_version(FAULT_RECOVERY, &object)?;
         let pool = self.require_pool(name, node).await?;
         expect_revision(&object, Some(expect), pool.revision)?;
         self.ensure_storage_unused(spec).await?;
@@ -127,8 +124,8 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.abandon_snapshot_replicas(&object, (node, Some(name)), true)
-            .await?;
+        self.abandon_snapshot_replicas((node, Some(name))).await?;
+        self.forget_overwritten_in(node, name).await?;
         self.run(MARK_REPLICAS_LOST, (name, node)).await?;
         let values = (
             spec.kind.word(),
@@ -153,7 +150,9 @@ impl Apply<'_> {
     /// pool or on an offline node does not count.
     async fn last_replicas(&mut self, name: &str, node: &str) -> ApplyResult<Vec<String>> {
         let mut last = Vec::new();
-        for volume in volume::volumes_matching(self.conn, VolumeFilter::Node(node)).await? {
+        let all = volume::volumes_matching(self.conn, VolumeFilter::Node(node)).await?;
+        let (expendable, volumes): (Vec<_>, Vec<_>) = all.into_iter().partition(Volume::is_expendable);
+        for volume in volumes {
             let is_here = |id: &ReplicaId| location(&volume, *id) == Some((name, node));
             if volume.phase == VolumePhase::Deleting || !volume.row.replicas.keys().any(is_here) {
                 continue;
@@ -176,6 +175,7 @@ impl Apply<'_> {
         for snapshot in held
             .iter()
             .filter(|snapshot| snapshot.phase == SnapshotPhase::Ready)
+            .filter(|snapshot| expendable.iter().all(|one| one.row.volume != snapshot.volume))
         {
             let mut elsewhere = false;
             for snap_replica in snapshot.replicas.values() {

@@ -7,7 +7,6 @@ use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{Json, query, statements};
 use crate::objects::node::NodeKind;
 use crate::objects::pool;
-use crate::objects::replica::pending_cleanup;
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
@@ -190,16 +189,10 @@ impl Apply<'_> {
         if pool.replicas > 0 {
             return Err(object.in_use(format!("it holds {}", count(pool.replicas, "replica"))));
         }
-        self.abandon_snapshot_replicas(&object, (node, Some(name)), force)
-            .await?;
-        let left = self.tombstones_on(node, Some(name)).await?;
-        if !left.is_empty() && !force {
-            return Err(pending_cleanup(&object, &left));
-        }
+        self.abandon_storage(&object, (node, Some(name)), force).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.abandon_tombstones(&left).await?;
         self.run(DELETE_POOL, (name, node)).await?;
         self.touch(node).await?;
         if let (false, Some(reason)) = (pool.ready, unusable_reason) {

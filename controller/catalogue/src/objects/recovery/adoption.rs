@@ -6,7 +6,6 @@ use stor_replication::volume_row::EjectReason;
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, statements};
-use crate::feature_version::{ADOPTED_KEYS, when};
 use crate::objects::attachment::{DELETE_ATTACHMENT, Purpose};
 use crate::objects::checksums::ChecksumPhase;
 use crate::objects::pool;
@@ -56,19 +55,9 @@ pub struct Adoption {
     /// Replaces the wrapped key of a known volume that was rekeyed after the backup of the catalogue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newer_key: Option<String>,
-    /// The snapshot replicas that the catalogue does not know. Every controller ignores them before feature version
-    /// [`crate::feature_version::TIMELINE_SNAPSHOTS`], so that an unfinished upgrade blocks no adoption.
+    /// The snapshot replicas that the catalogue does not know.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshot_replicas: Vec<FoundSnapshotReplica>,
-}
-
-impl Adoption {
-    /// The feature version from which every controller applies all fields.
-    pub(crate) fn required_version(&self) -> u32 {
-        self.format
-            .required_version()
-            .max(when(self.newer_key.is_some(), ADOPTED_KEYS))
-    }
 }
 
 /// One replica of an [`Adoption`].
@@ -121,7 +110,6 @@ impl Apply<'_> {
     pub(crate) async fn adopt_volume(&mut self, adoption: &Adoption) -> ApplyResult {
         let object = Object::new(Kind::Volume, &adoption.name);
         let before = volume::volume(self.conn, adoption.volume).await?;
-        self.require_feature_version(adoption.required_version(), &object)?;
         self.check_adoption(adoption, before.as_ref(), &object).await?;
         if self.dry_run {
             return Ok(Outcome::Changed);

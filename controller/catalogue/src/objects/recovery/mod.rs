@@ -15,6 +15,7 @@ use uuid::Uuid;
 use crate::Time;
 use crate::context::{Apply, ApplyError, ApplyResult};
 use crate::db::{Loading, query, statements, uuid};
+use crate::objects::backup::FORGET_DELETED_BACKUPS;
 use crate::objects::scrub::RENUMBER_SCRUBS;
 use crate::objects::volume::{self, VolumeFilter, VolumePhase};
 use crate::outcome::{Kind, Object, Outcome};
@@ -24,6 +25,7 @@ statements! {
     DELETE_ALL_TOKENS = "DELETE FROM join_tokens";
     TIMELINE = "SELECT COALESCE(history, id) AS history, generation, restored, unsettled FROM cluster";
     BEGIN_TIMELINE = "UPDATE cluster SET history = ?, generation = generation + 1, restored = ?, unsettled = 1";
+    SET_FIRST_NUMBER = "UPDATE cluster SET first_number = COALESCE(?, first_number)";
     COMPLETE_RECOVERY = "UPDATE cluster SET unsettled = 0";
     MUST_RETAIN = "SELECT EXISTS (SELECT 1 FROM cluster WHERE unsettled = 1) \
         OR EXISTS (SELECT 1 FROM volumes WHERE doubt = 1)";
@@ -72,6 +74,12 @@ pub struct NewTimeline {
     /// Also hold the retention of schedules, and the requests that a user may have withdrawn since the backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holds_requests: bool,
+    /// The lowest number of the next event and audit entry. Readers have seen numbers that the backup does not know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_number: Option<u64>,
+    /// Also hold all access, until the nodes have reported what was revoked since the backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_access: bool,
 }
 
 /// Loads the current timeline, or `None` before the cluster is initialized.
@@ -105,6 +113,7 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.run(BEGIN_TIMELINE, (new.id, self.at)).await?;
+        self.run(SET_FIRST_NUMBER, new.first_number).await?;
         self.run(MARK_ALL_MAYBE_STALE, self.index).await?;
         for statement in [
             MARK_VOLUMES_INITIALIZED,
@@ -114,9 +123,11 @@ impl Apply<'_> {
             DELETE_SESSIONS,
             // Any volume may have been undeleted since the backup.
             volume::HOLD_TRASH,
+            volume::HOLD_TRASHED_SNAPSHOTS,
         ] {
             self.run(statement, ()).await?;
         }
+        self.run(FORGET_DELETED_BACKUPS, None::<&str>).await?;
         // Any join token may have been used since the backup.
         self.run(DELETE_ALL_TOKENS, ()).await?;
         self.reset_cas_after_restore(&new.ca_certificate).await?;
@@ -125,6 +136,9 @@ impl Apply<'_> {
         Box::pin(self.stop_overwrites()).await?;
         if new.holds_requests {
             Box::pin(self.hold_requests()).await?;
+        }
+        if new.holds_access {
+            self.hold_access().await?;
         }
         self.touch_all().await?;
         let object = Object::new(Kind::Cluster, new.id.to_string());
@@ -240,6 +254,7 @@ impl Apply<'_> {
             return Ok(Outcome::Changed);
         }
         self.run(COMPLETE_RECOVERY, ()).await?;
+        self.resume_access().await?;
         self.touch_all().await?;
         let object = Object::new(Kind::Cluster, id.to_string());
         let message = "Recovery is complete: every node has reported since the catalogue was restored, and no \

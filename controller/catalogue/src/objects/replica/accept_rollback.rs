@@ -5,7 +5,6 @@ use stor_replication::volume_row::{EjectReason, Rejection, SyncState};
 
 use super::view_rejected;
 use crate::context::{Apply, ApplyResult, expect_revision};
-use crate::feature_version::{DATA_GUARDS, FAULT_RECOVERY};
 use crate::objects::volume::Intent;
 use crate::outcome::Outcome;
 
@@ -18,10 +17,9 @@ impl Apply<'_> {
     ) -> ApplyResult {
         let volume = self.require_verified(id).await?;
         let object = volume.object();
-        self.require_feature_version(FAULT_RECOVERY, &object)?;
         expect_revision(&object, Some(expect), volume.row.revision)?;
         let is_stale = !volume.row.in_sync().any(|member| member == replica);
-        if is_stale && self.feature_version >= DATA_GUARDS {
+        if is_stale {
             // A maintenance engine is preempted: it would wait for the lost replicas for ever.
             volume.ensure_may(Intent::AcceptStaleReplica)?;
         } else {
@@ -31,8 +29,7 @@ impl Apply<'_> {
             }
         }
         let source = volume.row.replicas.get(&replica);
-        let source =
-            source.filter(|member| !is_stale || self.feature_version >= DATA_GUARDS && !member.is_new());
+        let source = source.filter(|member| !is_stale || !member.is_new());
         let Some(node) = source.map(|member| &member.node) else {
             return Err(view_rejected(&volume, Rejection::NoSuchReplica { replica }).into());
         };

@@ -8,7 +8,6 @@ use stor_replication::volume_row::{Rejection, SyncState, VolumeRow};
 use super::view_rejected;
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, statements};
-use crate::feature_version::PLACEMENT_CONTROLS;
 use crate::objects::volume::{Intent, MinInSyncPolicy, ReplicaCount, Volume};
 use crate::outcome::Outcome;
 
@@ -64,7 +63,6 @@ impl Apply<'_> {
         count: ReplicaCount,
     ) -> ApplyResult {
         let (mut volume, object) = self.volume_to_change(name, expect).await?;
-        self.require_feature_version(PLACEMENT_CONTROLS, &object)?;
         volume.ensure_may(Intent::ChangeReplicas)?;
         let (current, policy) = (volume.row.min_in_sync, volume.min_in_sync_policy);
         if volume.spec.replicas == Some(count.replicas)
@@ -102,7 +100,7 @@ impl Apply<'_> {
         explicit: bool,
         target: Option<u8>,
     ) -> ApplyResult<()> {
-        if self.dry_run || self.feature_version < PLACEMENT_CONTROLS {
+        if self.dry_run {
             return Ok(());
         }
         let explicit = Some(explicit);

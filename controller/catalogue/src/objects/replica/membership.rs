@@ -9,7 +9,6 @@ use stor_replication::volume_row::{Change, Rejection, SyncState, VolumeRow, deci
 use super::{DELETE_REPLICA, INSERT_UNSYNCED_REPLICA, NEXT_REPLICA, RedirectMove, view_rejected};
 use crate::context::{Apply, ApplyResult, stale_placement};
 use crate::db::{query, statements};
-use crate::feature_version::{ORDERED_REPLACEMENT, PERSISTENT_MISMATCHES, REPLICA_REPAIR, TRASH};
 use crate::objects::node::{self, EvacuationMode, Node};
 use crate::objects::volume::{Intent, Placement, Volume};
 use crate::outcome::{Kind, Object, Outcome};
@@ -41,19 +40,11 @@ impl Apply<'_> {
                 return Ok(Outcome::Unchanged);
             }
         }
-        let ordered_replacement = self.feature_version >= ORDERED_REPLACEMENT;
-        let (lost, failed) = match replaces {
-            Some(old) => (
-                self.replica_is_lost(&volume, old).await?,
-                self.replica_has_failed(&volume, old).await?,
-            ),
-            None => (false, false),
+        let failed = match replaces {
+            Some(old) => self.replica_has_failed(&volume, old).await?,
+            None => false,
         };
-        if ordered_replacement {
-            // Only the leader knows that a replica is damaged, and may be rebuilt in its own pool.
-            let in_place = lost || self.feature_version >= REPLICA_REPAIR;
-            ensure_one_per_node(&volume, placement, replaces, in_place)?;
-        }
+        ensure_one_per_node(&volume, placement, replaces)?;
         // A lost replica cannot take part in resolving a mismatch, so it may always be replaced. Moving an
         // available replica must not decide the mismatch.
         let good = replaces.and_then(|old| volume.row.replicas.get(&old));
@@ -65,12 +56,12 @@ impl Apply<'_> {
                 let is_online = |node: Node| {
                     node.offline_since.is_none() && node.evacuation != Some(EvacuationMode::Lost)
                 };
-                ordered_replacement && !failed && node.is_some_and(is_online)
+                !failed && node.is_some_and(is_online)
             }
             None => replaces.is_none(),
         };
         if affects_majority {
-            prevent_false_majority(&volume, self.feature_version)?;
+            prevent_false_majority(&volume)?;
         }
         let size = volume.row.size.max(volume.grow_to.unwrap_or(0));
         self.check_new_replica(size, placement).await?;
@@ -127,11 +118,8 @@ impl Apply<'_> {
             Err(Rejection::NothingToDo { .. }) => return Ok(Outcome::Unchanged),
             Err(rejection) => return Err(view_rejected(&volume, rejection).into()),
         };
-        let mut kept = Vec::new();
-        if self.feature_version >= TRASH {
-            ensure_minimum_after_replacements(&volume, replica)?;
-            kept = keep_for_minimum(&mut row);
-        }
+        ensure_minimum_after_replacements(&volume, replica)?;
+        let kept = keep_for_minimum(&mut row);
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
@@ -161,33 +149,13 @@ impl Apply<'_> {
         Ok(Outcome::Row(Box::new(row)))
     }
 
-    /// Starts removing the replica that a newly in-sync replica replaces. While any other replica is out of
-    /// sync, the old replica stays, because it is the only other one with the recent writes. It is then
-    /// removed when the next replica becomes in sync.
-    pub(super) fn remove_replaced(&self, volume: &Volume, row: VolumeRow, member: ReplicaId) -> VolumeRow {
-        let old = if self.feature_version >= ORDERED_REPLACEMENT {
-            volume.replaced(&row)
-        } else {
-            let location = volume.locations.get(&member);
-            location
-                .and_then(|location| location.replaces)
-                .into_iter()
-                .collect()
-        };
-        // The removal is rejected if it would violate the in-sync minimum, which leaves an extra replica, or
-        // if the replica no longer exists.
-        old.into_iter().fold(row, |row, replica| {
-            decide(&row, &Change::RequestRemoval { replica }).unwrap_or(row)
-        })
-    }
-
     /// Keeps replaced replicas while any replica is out of sync, even those already marked for removal.
-    pub(super) fn keep_replaced(&self, volume: &Volume, mut row: VolumeRow) -> VolumeRow {
+    pub(super) fn keep_replaced(volume: &Volume, mut row: VolumeRow) -> VolumeRow {
         let all_in_sync = row
             .replicas
             .values()
             .all(|member| member.state == SyncState::InSync);
-        if self.feature_version >= ORDERED_REPLACEMENT && !all_in_sync {
+        if !all_in_sync {
             for old in volume.locations.values().filter_map(|location| location.replaces) {
                 if let Some(member) = row.replicas.get_mut(&old) {
                     member.pending_removal = false;
@@ -216,9 +184,7 @@ impl Apply<'_> {
                 .locations
                 .get(replica)
                 .and_then(|location| location.replaces);
-            let next = next.filter(|next| {
-                self.feature_version >= ORDERED_REPLACEMENT && row.replicas.contains_key(next)
-            });
+            let next = next.filter(|next| row.replicas.contains_key(next));
             self.run(REDIRECT_REPLACES, (next, row.volume, replica)).await?;
             self.touch(&member.node).await?;
             let object = before.object();
@@ -281,39 +247,24 @@ fn keep_for_minimum(row: &mut VolumeRow) -> Vec<String> {
 /// Rejects a new replica while the existing ones have mismatched extents. The new replica would agree with
 /// its source, and the next scrub would treat that majority as correct even if the source was corrupt.
 //= docs/dev/replication.md#C2
-fn prevent_false_majority(volume: &Volume, version: u32) -> ApplyResult<()> {
+fn prevent_false_majority(volume: &Volume) -> ApplyResult<()> {
     let Some(mismatch) = volume.describe_mismatches() else {
         return Ok(());
     };
-    let name = &volume.name;
-    let state = if version >= PERSISTENT_MISMATCHES {
-        format!("cannot get a new replica, which might copy corrupt data, while its replicas {mismatch}")
-    } else {
-        // The wording must match the previous release exactly, because rejections are stored in the audit
-        // log.
-        let left = volume.scrub.as_ref().map_or(0, |scrub| scrub.remaining);
-        format!(
-            "has places where its copies differ ({left} in its last scrub), and a further copy of either would count as a proof: say first \
-             whose copy is right (storctl volume scrub {name} --prefer NODE)"
-        )
-    };
-    Err(Object::new(Kind::Volume, name).wrong_state(state))
+    let state =
+        format!("cannot get a new replica, which might copy corrupt data, while its replicas {mismatch}");
+    Err(volume.object().wrong_state(state))
 }
 
 /// Rejects a second replica on the same node, which adds no redundancy even if both are in sync. A replica
-/// may move to another pool of its node, and a `lost` replica may be replaced in its own pool, which has new
-/// storage.
+/// may be replaced on its node, also in its own pool: only the leader knows whether it is damaged.
 fn ensure_one_per_node(
     volume: &Volume,
     placement: &Placement,
     replaces: Option<ReplicaId>,
-    lost: bool,
 ) -> ApplyResult<()> {
-    let conflict = volume.row.replicas.iter().find(|(id, member)| {
-        let pool = volume.locations.get(id).map(|location| location.pool.as_str());
-        let moves = replaces == Some(**id) && (lost || pool != Some(placement.pool.as_str()));
-        member.node == placement.node && !moves
-    });
+    let mut replicas = volume.row.replicas.iter();
+    let conflict = replicas.find(|(id, member)| member.node == placement.node && replaces != Some(**id));
     if conflict.is_none() {
         return Ok(());
     }

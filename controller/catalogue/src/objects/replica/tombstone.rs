@@ -8,18 +8,22 @@ use sqlx::{FromRow, Row, SqliteConnection};
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
 
 use crate::Time;
-use crate::context::{Apply, ApplyError, ApplyResult, count};
+use crate::context::{Apply, ApplyResult, count};
 use crate::db::{Loading, Result, query, statements, uuid};
+use crate::objects::expendable::Part;
 use crate::objects::pool::pool_object;
 use crate::objects::volume::{ForcedDelete, Volume};
 use crate::outcome::{Kind, Object};
 
 statements! {
-    TOMBSTONES = "SELECT volume, replica, name, node, pool, size, lineage, allocated, deleted, held FROM tombstones \
+    TOMBSTONES = "SELECT volume, replica, name, node, pool, size, lineage, allocated, deleted, held > 0 AS held, \
+        held > 1 AS is_expendable FROM tombstones \
         ORDER BY volume, replica";
-    TOMBSTONES_ON = "SELECT volume, replica, name, node, pool, size, lineage, allocated, deleted, held FROM tombstones \
+    TOMBSTONES_ON = "SELECT volume, replica, name, node, pool, size, lineage, allocated, deleted, held > 0 AS held, \
+        held > 1 AS is_expendable FROM tombstones \
         WHERE node = ? ORDER BY volume, replica";
-    TOMBSTONE = "SELECT volume, replica, name, node, pool, size, lineage, allocated, deleted, held FROM tombstones \
+    TOMBSTONE = "SELECT volume, replica, name, node, pool, size, lineage, allocated, deleted, held > 0 AS held, \
+        held > 1 AS is_expendable FROM tombstones \
         WHERE volume = ? AND replica = ?";
     INSERT_TOMBSTONE = "INSERT INTO tombstones (volume, replica, name, node, pool, size, lineage, allocated, deleted) \
         VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
@@ -49,6 +53,8 @@ pub struct Tombstone {
     pub deleted: Time,
     /// The files must be kept for now, because the volume's rollback can still be undone.
     pub held: bool,
+    /// That rollback has finished; see [`crate::expendable`].
+    pub is_expendable: bool,
 }
 
 impl FromRow<'_, SqliteRow> for Tombstone {
@@ -64,6 +70,7 @@ impl FromRow<'_, SqliteRow> for Tombstone {
             allocated: row.try_get("allocated")?,
             deleted: row.try_get("deleted")?,
             held: row.try_get("held")?,
+            is_expendable: row.try_get("is_expendable")?,
         })
     }
 }
@@ -151,18 +158,43 @@ impl Apply<'_> {
     }
 
     /// Loads the tombstones of a node, or of one of its pools.
-    pub(crate) async fn tombstones_on(
-        &mut self,
-        node: &str,
-        pool: Option<&str>,
-    ) -> ApplyResult<Vec<Tombstone>> {
+    async fn tombstones_on(&mut self, node: &str, pool: Option<&str>) -> ApplyResult<Vec<Tombstone>> {
         let mut tombstones = tombstones(self.conn, Some(node)).await?;
         tombstones.retain(|tombstone| pool.is_none_or(|pool| tombstone.pool == pool));
         Ok(tombstones)
     }
 
+    /// Gives up what a node or a pool that is being deleted still holds of deleted volumes and of snapshots. Without
+    /// `force`, that may only be the default trash. Nothing is written in a dry run or before a rejection.
+    pub(crate) async fn abandon_storage(
+        &mut self,
+        object: &Object,
+        (node, pool): (&str, Option<&str>),
+        force: bool,
+    ) -> ApplyResult<()> {
+        if !force {
+            self.ensure_no_snapshot_replicas(object, (node, pool)).await?;
+            let tombstones = self.tombstones_on(node, pool).await?;
+            let pending = tombstones.iter().filter(|one| !one.is_expendable).count();
+            if pending > 0 {
+                let replicas = count(pending as u64, "replica");
+                return Err(object.in_use(format!(
+                    "cleanup is still pending for {replicas} of deleted volumes"
+                )));
+            }
+        }
+        self.give_up_all(Part::StoredOn(node, pool), format!("{object} was deleted"))
+            .await?;
+        if self.dry_run {
+            return Ok(());
+        }
+        self.abandon_snapshot_replicas((node, pool)).await?;
+        let tombstones = self.tombstones_on(node, pool).await?;
+        self.abandon_tombstones(&tombstones).await
+    }
+
     /// Removes tombstones without cleanup, and records a warning that their files remain on the node.
-    pub(crate) async fn abandon_tombstones(&mut self, tombstones: &[Tombstone]) -> ApplyResult<()> {
+    async fn abandon_tombstones(&mut self, tombstones: &[Tombstone]) -> ApplyResult<()> {
         for tombstone in tombstones {
             self.remove_tombstone(tombstone).await?;
             let Tombstone { name, node, pool, .. } = tombstone;
@@ -177,13 +209,4 @@ impl Apply<'_> {
         self.run(DELETE_TOMBSTONE, (tombstone.volume, tombstone.replica))
             .await
     }
-}
-
-/// The rejection for deleting a node or pool that still has tombstones.
-pub(crate) fn pending_cleanup(object: &Object, tombstones: &[Tombstone]) -> ApplyError {
-    let by = format!(
-        "cleanup is still pending for {} of deleted volumes",
-        count(tombstones.len() as u64, "replica")
-    );
-    object.in_use(by)
 }

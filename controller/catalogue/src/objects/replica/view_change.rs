@@ -4,12 +4,11 @@
 //! runs. This module loads the row, stores the result and records events.
 
 use stor_api::objects::Severity;
-use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
+use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::{Change, Rejection, ReplicaEntry, SyncState, VolumeRow, decide};
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::statements;
-use crate::feature_version::{DATA_GUARDS, FAULT_RECOVERY, SCHEDULE_CONTROLS};
 use crate::objects::attachment::{DELETE_ATTACHMENT, Purpose};
 use crate::objects::volume::Volume;
 use crate::outcome::{Outcome, Rejected};
@@ -51,25 +50,11 @@ impl Apply<'_> {
             }
             Some(_) => {}
         }
-        // Older controllers ignore the milestone of a detach, and every controller must store the same row.
-        let change = &match *change {
-            Change::Detach { expect, clean, .. } if self.feature_version < FAULT_RECOVERY => Change::Detach {
-                expect,
-                clean,
-                milestone: Milestone(0),
-            },
-            _ => change.clone(),
-        };
         let mut row = decide(&volume.row, change).map_err(|rejection| view_rejected(&volume, rejection))?;
         let snapshot = self.check_snapshot(&volume, change).await?;
         Self::check_scrub(&volume, change)?;
-        match change {
-            // In later versions the leader removes the old replica, once it has checked those that remain.
-            Change::Add { member, .. } if self.feature_version < DATA_GUARDS => {
-                row = self.remove_replaced(&volume, row, *member);
-            }
-            Change::Remove { .. } => row = self.keep_replaced(&volume, row),
-            _ => {}
+        if matches!(change, Change::Remove { .. }) {
+            row = Self::keep_replaced(&volume, row);
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
@@ -80,9 +65,7 @@ impl Apply<'_> {
         if let Change::Scrubbed { report, .. } = change {
             self.record_scrub_report(&volume, report).await?;
         }
-        if let Change::Remove { members, .. } = change
-            && self.feature_version >= DATA_GUARDS
-        {
+        if let Change::Remove { members, .. } = change {
             for (replica, _) in members {
                 self.run(SET_EJECTED_AT, (self.at, id, replica)).await?;
             }
@@ -193,7 +176,7 @@ impl Apply<'_> {
                 } else {
                     " without confirmation from its engine"
                 };
-                let message = if was_maintenance && self.feature_version >= SCHEDULE_CONTROLS {
+                let message = if was_maintenance {
                     format!("The maintenance of volume {name} on node {owner} ended{suffix}.")
                 } else {
                     format!("Volume {name} was detached from node {owner}{suffix}.")

@@ -11,7 +11,6 @@ use uuid::Uuid;
 use super::Schedule;
 use crate::context::{Apply, ApplyResult};
 use crate::db::{query, statements};
-use crate::feature_version::SCHEDULE_CONTROLS;
 use crate::objects::backup::{Job, JobEnd, JobResult};
 use crate::objects::schedule;
 
@@ -54,9 +53,6 @@ impl Apply<'_> {
     /// its prune may be queued.
     pub(crate) async fn check_scheduled_backup(&mut self, job: &Job, end: &JobEnd) -> ApplyResult<bool> {
         let schedule = self.schedule_of(job.task.run()).await?;
-        if self.feature_version < SCHEDULE_CONTROLS {
-            return Ok(schedule.is_some());
-        }
         let (Some(schedule), Task::Backup(new), None) = (schedule, &job.task, &end.result.error) else {
             return Ok(false);
         };

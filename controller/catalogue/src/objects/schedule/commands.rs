@@ -6,8 +6,6 @@ use serde::{Deserialize, Serialize};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
-use crate::feature_version::{BACKUPS, FREEZE, SCHEDULE_CONTROLS, SCHEDULES, when};
-
 /// The settings of a schedule. They are stored as one JSON object, so a new setting needs no migration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StoredScheduleSpec {
@@ -38,21 +36,6 @@ pub struct StoredScheduleSpec {
     /// Only requested runs start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-}
-
-impl StoredScheduleSpec {
-    /// The feature version from which every controller knows these settings.
-    pub(crate) fn required_version(&self) -> u32 {
-        SCHEDULES
-            .max(when(self.remote.is_some(), BACKUPS))
-            .max(when(self.freeze, FREEZE))
-            .max(when(self.has_controls(), SCHEDULE_CONTROLS))
-    }
-
-    /// Whether a setting needs [`crate::feature_version::SCHEDULE_CONTROLS`].
-    pub(crate) fn has_controls(&self) -> bool {
-        self.time_zone.is_some() || self.group || self.verify_every > 0 || self.full_every > 0 || self.paused
-    }
 }
 
 /// The volumes of a schedule. Each run evaluates the target again.

@@ -7,8 +7,9 @@ use uuid::Uuid;
 use super::{ChangeSchedule, MAX_SCHEDULES, Schedule, StoredScheduleSpec, Target};
 use crate::context::{Apply, ApplyError, ApplyResult, expect_revision};
 use crate::db::{Json, query, statements, uuid};
-use crate::feature_version::{BACKUPS, SCHEDULE_CONTROLS, SCHEDULES};
+use crate::feature_version::GRANTED_ACCESS;
 use crate::objects::snapshot::MAX_GROUP_SIZE;
+use crate::objects::volume;
 use crate::objects::{class, protection, recovery, remote, schedule};
 use crate::outcome::{Kind, Object, Outcome};
 
@@ -48,7 +49,6 @@ impl Apply<'_> {
         spec: &StoredScheduleSpec,
     ) -> ApplyResult {
         let object = object(name);
-        self.require_feature_version(if spec.remote.is_some() { BACKUPS } else { SCHEDULES }, &object)?;
         let all = schedule::schedules(self.conn).await?;
         if let Some(existing) = all.iter().find(|schedule| schedule.name == name) {
             let difference = if existing.spec.cron != spec.cron {
@@ -117,7 +117,6 @@ impl Apply<'_> {
     pub(crate) async fn change_schedule(&mut self, change: &ChangeSchedule) -> ApplyResult {
         let ChangeSchedule { name, spec, expect } = change;
         let object = object(name);
-        self.require_feature_version(SCHEDULE_CONTROLS, &object)?;
         let Some(schedule) = schedule::named(self.conn, name).await? else {
             return Err(object.not_found());
         };
@@ -217,6 +216,19 @@ impl Apply<'_> {
         let found = schedule::named(self.conn, name).await?;
         let schedule = found.filter(|one| one.spec.target != Target::Catalogue);
         let schedule = schedule.ok_or_else(|| object(name).not_found())?;
+        // A tenant cannot list schedules, so it learns nothing of one that is not for it.
+        let hides = self.tenant.is_some() && self.feature_version >= GRANTED_ACCESS;
+        let owner = match &schedule.spec.target {
+            Target::Volume(volume) if hides => volume::volume_named(self.conn, volume)
+                .await?
+                .and_then(|one| one.spec.tenant),
+            _ => None,
+        };
+        if owner.is_some_and(|owner| !self.can_see(Some(&owner)))
+            || self.is_reserved(self.tenant, name).await?
+        {
+            return Err(object(name).not_found());
+        }
         let Some(remote) = &schedule.spec.remote else {
             return Ok(());
         };
@@ -225,6 +237,9 @@ impl Apply<'_> {
             .is_some_and(|remote| remote.is_granted_to(tenant))
         {
             return Ok(());
+        }
+        if hides {
+            return Err(object(name).not_found());
         }
         let tenant = tenant.unwrap_or_default();
         Err(wrong_state(
@@ -242,9 +257,7 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        if self.feature_version >= SCHEDULE_CONTROLS {
-            self.drop_queued_prunes(schedule.id, None).await?;
-        }
+        self.drop_queued_prunes(schedule.id, None).await?;
         for statement in [
             DISOWN_SNAPSHOTS,
             DELETE_SCHEDULE_FAILURES,

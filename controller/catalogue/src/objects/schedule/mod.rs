@@ -12,15 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
-use stor_api::objects::{CATALOGUE_VOLUME, SCHEDULE_PROPERTY};
+use stor_api::objects::{CATALOGUE_VOLUME, COPY_OF_PROPERTY, SCHEDULE_PROPERTY};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
 use crate::Time;
 use crate::db::{Json, Loading, Result, from_columns, json, malformed, query, statements, uuid};
-use crate::feature_version::VERDICTS;
 use crate::objects::checksums::Loss;
-use crate::objects::cluster;
 use crate::objects::snapshot::{SnapshotFilter, snapshots};
 use crate::objects::volume::{self, Volume};
 pub(crate) use checks::*;
@@ -42,7 +40,8 @@ statements! {
     /// the key and value of the property that adds a volume. Two of class, properties and volume name are NULL.
     SCHEDULE_VOLUMES = "SELECT v.name FROM volumes v WHERE v.name > ?1 AND v.retired = 0 \
         AND (v.phase = 'available' OR v.phase = 'creating' AND v.former IS NOT NULL) \
-        AND (v.class = ?2 OR ?3 IS NOT NULL AND NOT EXISTS (SELECT 1 FROM json_each(?3) w WHERE NOT EXISTS (\
+        AND (v.class = ?2 AND COALESCE(v.properties ->> '$.\"stor/copy-of\"', v.name) = v.name \
+        OR ?3 IS NOT NULL AND NOT EXISTS (SELECT 1 FROM json_each(?3) w WHERE NOT EXISTS (\
         SELECT 1 FROM json_each(v.properties) p WHERE p.key = w.key AND p.value = w.value)) \
         OR EXISTS (SELECT 1 FROM json_each(v.properties) p WHERE p.key = ?6 AND p.value = ?7)) \
         UNION SELECT ?5 WHERE ?5 > ?1 ORDER BY 1 LIMIT ?4";
@@ -51,7 +50,7 @@ statements! {
         COUNT(*) FILTER (WHERE phase IN ('creating', 'taken')) FROM snapshots WHERE prune_pending = 1";
     PRUNE_PENDING = "SELECT schedule, id FROM snapshots WHERE prune_pending = 1 AND phase IN ('ready', 'failed') \
         ORDER BY queued LIMIT ?";
-    SNAPSHOT_SERIES = "SELECT s.id, s.planned, s.phase, EXISTS (SELECT 1 FROM snapshot_copies c \
+    SNAPSHOT_SERIES = "SELECT s.id, s.name, s.planned, s.phase, EXISTS (SELECT 1 FROM snapshot_copies c \
         WHERE c.snapshot = s.id AND c.phase <> 'deleting') AS has_replicas, s.lost <> '[]' \
         OR EXISTS (SELECT 1 FROM snapshot_checks k WHERE k.snapshot = s.id AND k.damaged > 0) AS has_damage \
         FROM snapshots t JOIN snapshots s ON s.schedule = t.schedule AND s.volume = t.volume \
@@ -112,6 +111,13 @@ impl Schedule {
     /// Whether a volume belongs to the schedule, by the same rule as in [`target_volumes`].
     pub fn covers(&self, name: &str, class: Option<&str>, properties: &BTreeMap<String, String>) -> bool {
         let is_targeted = match &self.spec.target {
+            Target::Class(_)
+                if properties
+                    .get(COPY_OF_PROPERTY)
+                    .is_some_and(|source| source != name) =>
+            {
+                false
+            }
             Target::Volume(_) | Target::Class(_) => self.names(name, class),
             Target::Selector(terms) => terms
                 .iter()
@@ -165,6 +171,14 @@ pub struct OwnedSnapshot {
     pub planned: i64,
     /// What the snapshot holds.
     pub content: Content,
+    /// A user has requested its run.
+    pub is_requested: bool,
+}
+
+/// Whether a run that gives its snapshots this name was requested. Only then does the name end with seconds.
+pub fn is_requested(name: &str) -> bool {
+    name.rsplit_once('-')
+        .is_some_and(|(_, time)| time.len() == "HHMMSS".len())
 }
 
 impl OwnedSnapshot {
@@ -195,6 +209,7 @@ impl FromRow<'_, SqliteRow> for OwnedSnapshot {
             id: SnapshotId(uuid(row, "id")?),
             planned: row.try_get("planned")?,
             content,
+            is_requested: is_requested(row.try_get("name")?),
         })
     }
 }
@@ -314,7 +329,7 @@ pub fn series_of(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'
             series.push(one);
         }
         // Commands are applied by this list, so every controller must see the same one.
-        if suspects.is_empty() || cluster::feature_version(conn).await? < VERDICTS {
+        if suspects.is_empty() {
             return Ok(series);
         }
         let suspects = snapshots(conn, SnapshotFilter::Listed(&suspects)).await?;

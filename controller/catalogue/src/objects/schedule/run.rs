@@ -13,7 +13,6 @@ use super::{
 };
 use crate::context::{Apply, ApplyError, ApplyResult};
 use crate::db::{Json, query, statements};
-use crate::feature_version::{BACKUP_CHECKS, SCHEDULE_CONTROLS};
 use crate::objects::schedule;
 use crate::objects::snapshot::{MAX_GROUP_SIZE, NewSnapshot};
 use crate::objects::volume::Volume;
@@ -47,7 +46,6 @@ impl Apply<'_> {
         let schedule = self.runnable_schedule(id).await?;
         let (name, previous) = (&schedule.name, schedule.run.as_ref());
         if is_requested {
-            self.require_feature_version(SCHEDULE_CONTROLS, &object(name))?;
             if schedule::is_running(self.conn, &schedule).await? {
                 return Err(wrong_state(
                     name,
@@ -81,7 +79,7 @@ impl Apply<'_> {
         // A schedule that runs every minute would displace all other events within a week.
         let is_same_day =
             previous.is_some_and(|one| one.planned / SECONDS_PER_DAY == run.planned / SECONDS_PER_DAY);
-        if is_same_day && !is_requested && self.feature_version >= SCHEDULE_CONTROLS {
+        if is_same_day && !is_requested {
             return Ok(Outcome::Changed);
         }
         let message = format!(
@@ -241,13 +239,7 @@ impl Apply<'_> {
     }
 
     async fn require_grant(&mut self, schedule: &Schedule, volume: &Volume) -> ApplyResult<()> {
-        let is_targeted = match &schedule.spec.target {
-            Target::Selector(terms) if self.feature_version < BACKUP_CHECKS => terms
-                .iter()
-                .all(|(key, value)| volume.properties.get(key) == Some(value)),
-            _ => schedule.names(&volume.name, volume.spec.class.as_deref()),
-        };
-        if !is_targeted {
+        if !schedule.names(&volume.name, volume.spec.class.as_deref()) {
             self.require_joinable_schedule(&schedule.name, volume.spec.tenant.as_deref())
                 .await?;
         }

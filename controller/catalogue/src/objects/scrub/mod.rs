@@ -76,8 +76,7 @@ pub struct Scrub {
     pub remaining: u32,
     /// Number of found extents that a replica cannot read while all other replicas agree.
     pub unreadable: u32,
-    /// Number of mismatched extents known when the scrub started. `None` if it started before
-    /// [`crate::feature_version::PERSISTENT_MISMATCHES`].
+    /// Number of mismatched extents known when the scrub started. `None` if that was not recorded.
     pub inherited: Option<u32>,
     /// Start time.
     pub started: Time,

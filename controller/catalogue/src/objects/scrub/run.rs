@@ -9,7 +9,6 @@ use stor_replication::volume_row::{Change, Rejection, SyncState};
 use super::{Scrub, ScrubPhase, StartScrub, format_extents};
 use crate::context::{Apply, ApplyResult};
 use crate::db::statements;
-use crate::feature_version::{CHECKSUMS, PERSISTENT_MISMATCHES, TIMELINE_SCRUBS, VERDICTS};
 use crate::objects::checksums::ChecksumPhase;
 use crate::objects::replica::view_rejected;
 use crate::objects::volume::{Intent, Volume};
@@ -106,13 +105,11 @@ impl Apply<'_> {
             prefer,
             args.rate,
             self.at,
-            (self.feature_version >= PERSISTENT_MISMATCHES).then_some(inherited),
+            inherited,
             accept,
         );
         self.run(BEGIN_SCRUB, values).await?;
-        if self.feature_version >= TIMELINE_SCRUBS {
-            self.run(RENUMBER_SCRUBS, ()).await?;
-        }
+        self.run(RENUMBER_SCRUBS, ()).await?;
         let cause = if args.scheduled { " as scheduled" } else { "" };
         let message = format!("A scrub of volume {} started{cause}.", volume.name);
         let object = volume.object();
@@ -219,11 +216,7 @@ impl Apply<'_> {
         );
         self.run(SCRUB_REPORTED, values).await?;
         self.record_scrub_damage(volume, report).await?;
-        let room = if self.feature_version >= VERDICTS {
-            MAX_LISTED_FINDINGS.saturating_sub(scrub.found as usize)
-        } else {
-            usize::MAX
-        };
+        let room = MAX_LISTED_FINDINGS.saturating_sub(scrub.found as usize);
         for finding in report.findings.iter().take(room) {
             let kind = if finding.mismatched.is_empty() {
                 "scrub-unreadable"
@@ -261,19 +254,14 @@ impl Apply<'_> {
             .as_ref()
             .and_then(Scrub::request)
             .filter(|_| volume.has_checksums());
-        let has_verdicts = self.feature_version >= VERDICTS;
-        if task.is_some() || has_verdicts {
-            self.change_damage(volume, |damage| {
-                if let Some(task) = task {
-                    damage.apply_scrub_report(task, report);
-                }
-                if has_verdicts {
-                    damage.track_unchecked(report);
-                }
-            })
-            .await?;
-        }
-        if self.feature_version >= CHECKSUMS && report.findings.iter().any(|one| !one.mismatched.is_empty()) {
+        self.change_damage(volume, |damage| {
+            if let Some(task) = task {
+                damage.apply_scrub_report(task, report);
+            }
+            damage.track_unchecked(report);
+        })
+        .await?;
+        if report.findings.iter().any(|one| !one.mismatched.is_empty()) {
             self.run(SUSPECT_SNAPSHOTS, volume.row.volume).await?;
         }
         Ok(())

@@ -7,7 +7,6 @@ use stor_replication::volume_row::VolumeRow;
 use super::{Snapshot, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, malformed, query, statements};
-use crate::feature_version::{PROTECTION, VERDICTS};
 use crate::objects::checksums::{CheckState, SCRUB_RATE, format_sectors};
 use crate::objects::scrub::{Scrub, StartScrub};
 use crate::objects::volume::Volume;
@@ -74,10 +73,8 @@ impl Apply<'_> {
         replica: ReplicaId,
         rate: u64,
     ) -> ApplyResult<()> {
-        if self.feature_version >= VERDICTS {
-            let values = (self.index, rate, snapshot.volume, snapshot.id, replica);
-            self.run(BEGIN_SNAPSHOT_CHECK, values).await?;
-        }
+        let values = (self.index, rate, snapshot.volume, snapshot.id, replica);
+        self.run(BEGIN_SNAPSHOT_CHECK, values).await?;
         Ok(())
     }
 
@@ -89,9 +86,6 @@ impl Apply<'_> {
         before: &Volume,
         row: &VolumeRow,
     ) -> ApplyResult<()> {
-        if self.feature_version < VERDICTS {
-            return Ok(());
-        }
         let id = row.volume;
         if before.row.owner.is_some() && (row.owner.is_none() || row.view.epoch != before.row.view.epoch) {
             self.run(MARK_REPEATED, id).await?;
@@ -191,7 +185,7 @@ impl Apply<'_> {
             self.run(SET_SNAPSHOT_CHECK, row).await?;
         }
         self.touch(&copy.node).await?;
-        if self.feature_version >= PROTECTION && volume.rolling_back {
+        if volume.rolling_back {
             // The rollback may be waiting for this snapshot replica to repair another.
             self.touch_checking_nodes(&volume).await?;
         }
@@ -204,7 +198,7 @@ impl Apply<'_> {
         );
         let has_ended = !args.state.pending && before.is_some_and(|check| check.state.pending);
         let (was_damaged, is_for_clone) = (copy.condition.check.damaged > 0, args.rate == 0);
-        if has_ended && self.feature_version >= VERDICTS {
+        if has_ended {
             if !args.unverified && args.state.loss().is_none_or(|found| found.is_complete) {
                 // The volume's list may have been out of date, with sectors that had been overwritten.
                 let still_lost = snapshot

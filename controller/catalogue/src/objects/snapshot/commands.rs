@@ -7,6 +7,7 @@ use stor_replication::ids::{Epoch, Lineage, ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use crate::db::words;
+use crate::objects::expendable::Item;
 use crate::objects::volume::NewVolume;
 
 /// A snapshot to be created; see [`crate::Action::CreateSnapshots`].
@@ -114,6 +115,9 @@ pub struct RollBack {
     #[serde(default)]
     #[serde(rename = "keeps")]
     pub keep_previous: bool,
+    /// How long that data stays in the trash afterwards.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub keep_seconds: u64,
     /// The sources that are checked and repaired before a replica is made from them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub check: Vec<ReplicaId>,
@@ -255,4 +259,20 @@ pub struct UndoRollBack {
     pub volume: VolumeId,
     /// The volume's epoch as read by the proposer.
     pub expect: Epoch,
+}
+
+/// The arguments of [`crate::Action::Reinstate`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Reinstate {
+    /// The overwritten content.
+    pub item: Item,
+    /// The volume's epoch as read by the proposer.
+    pub expect: Epoch,
+    /// How long the present content stays in the trash.
+    pub keep_seconds: u64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+pub(super) fn is_zero(seconds: &u64) -> bool {
+    *seconds == 0
 }

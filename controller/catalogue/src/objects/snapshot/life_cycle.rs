@@ -12,8 +12,7 @@ use uuid::Uuid;
 use super::{CreateSnapshots, NewSnapshot, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{query, statements};
-use crate::feature_version::FREEZE;
-use crate::feature_version::PROTECTION;
+use crate::feature_version::DEFAULT_TRASH;
 use crate::objects::replica::ReplicaPhase;
 use crate::objects::snapshot;
 use crate::objects::volume::{self, Intent, Volume};
@@ -87,12 +86,18 @@ impl Apply<'_> {
         }
         for (name, added) in per_tenant {
             let mut tenant = self.require_tenant(name).await?;
-            if self.feature_version >= PROTECTION && tenant.snapshot_quota_violation(added).is_some() {
+            if tenant.snapshot_quota_violation(added).is_some() {
                 let of_mirrors = query(COUNT_MIRROR_SNAPSHOTS, name).value(self.conn).await?;
                 tenant.snapshots = tenant.snapshots.saturating_sub(of_mirrors);
             }
             if let Some(reason) = tenant.snapshot_quota_violation(added) {
-                return Err(Object::new(Kind::Tenant, name).over_quota(reason));
+                // The audit log stores the rejection.
+                let trash = if self.feature_version >= DEFAULT_TRASH {
+                    self.mention_trashed_snapshots(name).await?
+                } else {
+                    String::new()
+                };
+                return Err(Object::new(Kind::Tenant, name).over_quota(reason + &trash));
             }
         }
         if self.dry_run {
@@ -466,9 +471,7 @@ impl Apply<'_> {
         }
         let volume = volume::volume(self.conn, snapshot.volume).await?;
         // Secondaries freeze too, and the end of any snapshot can start the freeze for the next one.
-        if self.feature_version >= FREEZE
-            && let Some(volume) = &volume
-        {
+        if let Some(volume) = &volume {
             for node in volume.secondaries.keys() {
                 self.touch(node).await?;
             }

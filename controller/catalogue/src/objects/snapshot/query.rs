@@ -55,8 +55,6 @@ statements! {
         COALESCE(damaged, 0) AS damaged, COALESCE(offsets, '[]') AS offsets \
         FROM snapshot_copies LEFT JOIN snapshot_checks USING (snapshot, replica) \
         WHERE snapshot IN (SELECT value FROM json_each(?)) ORDER BY snapshot, replica";
-    /// Counts the snapshot replicas on node `?1`. `?2` is a pool, or NULL for all pools.
-    COUNT_SNAPSHOT_REPLICAS = "SELECT COUNT(*) FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
     /// A replica waits only for a check that was requested by then, or a stream of clones would starve it. A
     /// rollback replaces good data, so it also waits for a repair while another snapshot replica may have the sectors.
     SOURCES_ON = "SELECT volume, replica, source_snapshot, source_volume, source_replica, EXISTS (SELECT 1 \
@@ -300,13 +298,4 @@ pub fn source_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, O
             .await?
             .flatten())
     })
-}
-
-/// Counts the snapshot replicas on a node, or in one of its pools.
-pub fn count_replicas_on<'a>(
-    conn: &'a mut SqliteConnection,
-    node: &'a str,
-    pool: Option<&'a str>,
-) -> Loading<'a, u64> {
-    query(COUNT_SNAPSHOT_REPLICAS, (node, pool)).value(conn)
 }

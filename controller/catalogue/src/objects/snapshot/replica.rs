@@ -7,7 +7,6 @@ use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use super::{Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult, count};
 use crate::db::{query, statements};
-use crate::feature_version::{DATA_GUARDS, TIMELINE_SNAPSHOTS, VERDICTS};
 use crate::objects::recovery::FoundSnapshotReplica;
 use crate::objects::replica::{NEXT_REPLICA, ReplicaPhase};
 use crate::objects::volume::{Volume, VolumePhase};
@@ -19,6 +18,8 @@ statements! {
         VALUES (?, ?, ?, ?, 'creating')";
     DELETE_SNAPSHOT_REPLICA = "DELETE FROM snapshot_copies WHERE snapshot = ? AND replica = ?";
     DELETE_SNAPSHOT_REPLICAS_ON = "DELETE FROM snapshot_copies WHERE node = ?1 AND (?2 IS NULL OR pool = ?2)";
+    COUNT_SNAPSHOT_REPLICAS = "SELECT COUNT(*) FROM snapshot_copies c CROSS JOIN snapshots s ON s.id = c.snapshot \
+        WHERE c.node = ?1 AND (?2 IS NULL OR c.pool = ?2) AND s.expendable = 0";
     MARK_COPY = "UPDATE snapshot_copies SET is_copy = 1, outdated = 0 WHERE snapshot = ? AND replica = ?";
 }
 
@@ -55,7 +56,7 @@ impl Apply<'_> {
         volume: &Volume,
         replica: ReplicaId,
     ) -> ApplyResult<()> {
-        if self.feature_version < DATA_GUARDS || volume.phase != VolumePhase::Available {
+        if volume.phase != VolumePhase::Available {
             return Ok(());
         }
         for snapshot in snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await? {
@@ -73,9 +74,6 @@ impl Apply<'_> {
         stale: &Volume,
         found: &[FoundSnapshotReplica],
     ) -> ApplyResult<()> {
-        if self.feature_version < TIMELINE_SNAPSHOTS {
-            return Ok(());
-        }
         let id = stale.row.volume;
         let next: u32 = query(NEXT_REPLICA, id).value(self.conn).await?;
         for one in found {
@@ -100,9 +98,6 @@ impl Apply<'_> {
     /// have ended since the backup, and their sources may be deleted. A node that lacks the snapshot replica reports
     /// it as missing, and then rebuilds it. No other one is deleted before the node reports it as present (S7).
     pub(crate) async fn presume_snapshot_replicas(&mut self, id: VolumeId) -> ApplyResult<()> {
-        if self.feature_version < TIMELINE_SNAPSHOTS {
-            return Ok(());
-        }
         let mut all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(id)).await?;
         all.retain(is_maintained);
         if all.is_empty() {
@@ -237,9 +232,7 @@ impl Apply<'_> {
                 self.complete_group(snapshot.group).await?;
                 continue;
             }
-            if self.feature_version >= VERDICTS {
-                self.run(MARK_COPY, (id, replica)).await?;
-            }
+            self.run(MARK_COPY, (id, replica)).await?;
             let message = format!(
                 "The replica of snapshot {} on node {node} was rebuilt.",
                 snapshot.full_name()
@@ -289,9 +282,7 @@ impl Apply<'_> {
             return Ok(true);
         }
         let mut others = snapshot.replicas.iter().filter(|(other, _)| **other != replica);
-        if self.feature_version >= VERDICTS
-            && others.any(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready)
-        {
+        if others.any(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready) {
             // A table or a truncated file may remain, and no rebuild replaces it if the volume leaves the node.
             self.set_snapshot_replica_phase(id, replica, SnapshotReplicaPhase::Deleting)
                 .await?;
@@ -336,23 +327,25 @@ impl Apply<'_> {
         Ok(found.filter(|snapshot| snapshot.replicas.get(&replica).is_some_and(matches)))
     }
 
-    /// Handles the snapshot replicas on a node or in a pool that is being abandoned. Without `force`, they
-    /// cause a rejection. With `force`, their records are deleted, and a snapshot that has no other replica
-    /// stays listed as failed.
+    /// Rejects the deletion of a node or a pool that holds snapshot replicas, other than those of the default trash.
+    pub(crate) async fn ensure_no_snapshot_replicas(
+        &mut self,
+        object: &Object,
+        place: (&str, Option<&str>),
+    ) -> ApplyResult<()> {
+        match query(COUNT_SNAPSHOT_REPLICAS, place).value(self.conn).await? {
+            0 => Ok(()),
+            stored => Err(object.in_use(format!("it holds {} of snapshot data", count(stored, "file")))),
+        }
+    }
+
+    /// Deletes the records of the snapshot replicas on a node or in a pool that is being abandoned. A snapshot that has
+    /// no other replica stays listed as failed.
     //= docs/dev/replication.md#S7
     pub(crate) async fn abandon_snapshot_replicas(
         &mut self,
-        object: &Object,
         (node, pool): (&str, Option<&str>),
-        force: bool,
     ) -> ApplyResult<()> {
-        let stored = snapshot::count_replicas_on(self.conn, node, pool).await?;
-        if stored > 0 && !force {
-            return Err(object.in_use(format!("it holds {} of snapshot data", count(stored, "file"))));
-        }
-        if stored == 0 || self.dry_run {
-            return Ok(());
-        }
         let affected = snapshot::snapshots(self.conn, SnapshotFilter::StoredOn(node, pool)).await?;
         self.run(DELETE_SNAPSHOT_REPLICAS_ON, (node, pool)).await?;
         let reason =

@@ -8,7 +8,6 @@ use super::{
 };
 use crate::context::{Apply, ApplyResult, expect_revision, stale_placement};
 use crate::db::{query, statements};
-use crate::feature_version::FAULT_RECOVERY;
 use crate::objects::replica::{INSERT_REPLICA, INSERT_UNSYNCED_REPLICA, NEXT_REPLICA};
 use crate::objects::snapshot;
 use crate::objects::volume::{self, VolumePhase};
@@ -104,7 +103,6 @@ impl Apply<'_> {
     pub(crate) async fn retry_restore(&mut self, restore: &Restore, expect: u64) -> ApplyResult {
         let volume = self.require_verified(restore.new.id).await?;
         let (id, object) = (volume.row.volume, volume.object());
-        self.require_feature_version(FAULT_RECOVERY, &object)?;
         expect_revision(&object, Some(expect), volume.row.revision)?;
         let snapshot = self.require_snapshot(restore.snapshot).await?;
         let source = snapshot::source_of(self.conn, id).await?;
@@ -130,10 +128,9 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    /// Whether the snapshot is first transferred to the target pools. An older controller ignores `transfer`,
-    /// and rejects a restore that names no snapshot replica.
-    fn transfers(&self, restore: &Restore) -> bool {
-        restore.transfer && self.feature_version >= FAULT_RECOVERY && !restore.new.placements.is_empty()
+    /// Whether the snapshot is first transferred to the target pools.
+    fn transfers(restore: &Restore) -> bool {
+        restore.transfer && !restore.new.placements.is_empty()
     }
 
     /// Checks the placements of a restore, and numbers its replicas from `first`.
@@ -144,7 +141,7 @@ impl Apply<'_> {
         first: u32,
     ) -> ApplyResult<Vec<PlannedReplica<'r>>> {
         let new = &restore.new;
-        let transfer = self.transfers(restore);
+        let transfer = Self::transfers(restore);
         if new.spec.size < snapshot.size || !transfer && restore.sources.iter().all(Option::is_none) {
             let reason =
                 "the volume is smaller than the snapshot, or no replica can be restored from the snapshot";
@@ -193,7 +190,7 @@ impl Apply<'_> {
         snapshot: &Snapshot,
         mut planned: Vec<PlannedReplica<'_>>,
     ) -> ApplyResult<()> {
-        if self.transfers(restore) {
+        if Self::transfers(restore) {
             for plan in &mut planned {
                 plan.source = Some(self.source_for_restore(snapshot, plan.node, plan.pool).await?);
             }

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Nodes keep the old replicas until the rollback completes. If a disk fails, a pool is full or a snapshot
-//! replica is unreadable, they may hold the only usable data.
+//! replica is unreadable, they may hold the only usable data. Afterwards they go to the trash; see `overwritten`.
 
 use std::collections::BTreeMap;
 
@@ -20,11 +20,10 @@ use stor_replication::volume_row::{ReplicaEntry, SyncState, VolumeRow};
 
 use super::{
     PlannedReplica, RollBack, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplica, SnapshotReplicaPhase,
-    is_ready_at,
+    is_ready_at, is_zero,
 };
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, query, statements};
-use crate::feature_version::ORDERED_REPLACEMENT;
 use crate::objects::replica::{
     self, DELETE_REPLICAS, DELETE_TOMBSTONE, INSERT_ADOPTED_REPLICA, NEXT_REPLICA, SET_REPLACES, Tombstone,
 };
@@ -34,7 +33,7 @@ use crate::outcome::Outcome;
 
 statements! {
     SET_PREVIOUS_STATE = "UPDATE volumes SET former = ? WHERE id = ?";
-    PREVIOUS_STATE = "SELECT former FROM volumes WHERE id = ?";
+    PREVIOUS_STATE = "SELECT former FROM volumes WHERE id = ? AND former IS NOT NULL";
     /// Holds the tombstones of the volume's current ready replicas.
     HOLD_TOMBSTONES = "UPDATE tombstones SET held = 1 WHERE volume = ?1 \
         AND replica IN (SELECT replica FROM replicas WHERE volume = ?1 AND phase = 'ready')";
@@ -44,13 +43,22 @@ statements! {
 /// The state of a volume before a rollback. It is stored while the rollback is in progress, so a new field
 /// needs `#[serde(default)]`.
 #[derive(Debug, Serialize, Deserialize)]
-struct PreviousState {
-    row: VolumeRow,
+pub(super) struct PreviousState {
+    pub(super) row: VolumeRow,
     #[serde(rename = "blank")]
     unformatted: bool,
     /// Replica moves in progress: maps each new replica to the one that it replaces.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     replaces: BTreeMap<ReplicaId, ReplicaId>,
+    /// See [`RollBack::keep_seconds`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) keep_seconds: u64,
+}
+
+impl PreviousState {
+    pub(super) fn parse(text: &str) -> sqlx::Result<Self> {
+        serde_json::from_str(text).map_err(|error| sqlx::Error::Decode(Box::new(error)))
+    }
 }
 
 impl Apply<'_> {
@@ -61,9 +69,13 @@ impl Apply<'_> {
             return Ok(Outcome::Unchanged);
         }
         check_rollback(&volume, rollback, &snapshot)?;
-        // A snapshot that is still being created may be meant to preserve the data that the rollback
-        // discards.
-        let all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(rollback.volume)).await?;
+        self.ensure_no_pending_snapshot(&volume).await?;
+        self.roll_back_to(&volume, rollback, &snapshot).await
+    }
+
+    /// A snapshot that is still being created may be meant to preserve the data that a rollback discards.
+    pub(super) async fn ensure_no_pending_snapshot(&mut self, volume: &Volume) -> ApplyResult<()> {
+        let all = snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await?;
         let is_being_created =
             |other: &&Snapshot| matches!(other.phase, SnapshotPhase::Creating | SnapshotPhase::Taken);
         if let Some(other) = all.iter().find(is_being_created) {
@@ -73,7 +85,7 @@ impl Apply<'_> {
             );
             return Err(volume.object().wrong_state(state));
         }
-        self.roll_back_to(&volume, rollback, &snapshot).await
+        Ok(())
     }
 
     /// Rolls a volume back whose present content the caller may discard.
@@ -98,7 +110,6 @@ impl Apply<'_> {
             .keys()
             .map(|replica| replica.0.saturating_add(1));
         let first = above_sources.max().unwrap_or(0).max(next);
-        let ordered_replacement = self.feature_version >= ORDERED_REPLACEMENT;
         let renumbered = |old: ReplicaId| {
             let mut numbers = (first..).zip(volume.row.replicas.keys());
             numbers.find_map(|(number, id)| (*id == old).then_some(ReplicaId(number)))
@@ -117,12 +128,10 @@ impl Apply<'_> {
                 node: &member.node,
                 pool,
                 source: source.map(|(replica, _)| *replica),
-                replaces: volume.locations.get(replica).and_then(|location| {
-                    location
-                        .replaces
-                        .filter(|_| ordered_replacement)
-                        .and_then(renumbered)
-                }),
+                replaces: volume
+                    .locations
+                    .get(replica)
+                    .and_then(|location| location.replaces.and_then(renumbered)),
             });
         }
         if planned.iter().all(|plan| plan.source.is_none()) {
@@ -160,7 +169,7 @@ impl Apply<'_> {
         self.create_tombstones(volume, &delete).await?;
         let id = volume.row.volume;
         if rollback.keep_previous && volume.phase == VolumePhase::Available {
-            self.hold_previous_state(volume).await?;
+            self.hold_previous_state(volume, rollback.keep_seconds).await?;
         }
         self.run(DELETE_REPLICAS, id).await?;
         self.insert_planned(id, snapshot, planned, &rollback.check)
@@ -190,15 +199,15 @@ impl Apply<'_> {
 
     /// Saves the volume's state and holds its tombstones, so that the rollback can be undone. Must be called
     /// after the tombstones are created and before the replica rows are deleted.
-    async fn hold_previous_state(&mut self, volume: &Volume) -> ApplyResult<()> {
-        let ordered_replacement = self.feature_version >= ORDERED_REPLACEMENT;
-        let locations = volume.locations.iter().filter(|_| ordered_replacement);
+    async fn hold_previous_state(&mut self, volume: &Volume, keep_seconds: u64) -> ApplyResult<()> {
+        let locations = volume.locations.iter();
         let previous = PreviousState {
             row: volume.row.clone(),
             unformatted: volume.unformatted,
             replaces: locations
                 .filter_map(|(new, location)| Some((*new, location.replaces?)))
                 .collect(),
+            keep_seconds,
         };
         let id = volume.row.volume;
         self.run(HOLD_TOMBSTONES, id).await?;
@@ -215,15 +224,40 @@ impl Apply<'_> {
         Ok(())
     }
 
+    /// The state before the rollback that is in progress.
+    pub(super) async fn previous_state(&mut self, id: VolumeId) -> ApplyResult<Option<PreviousState>> {
+        let text: Option<String> = query(PREVIOUS_STATE, id).optional_value(self.conn).await?;
+        Ok(text.as_deref().map(PreviousState::parse).transpose()?)
+    }
+
     pub(crate) async fn undo_roll_back(&mut self, id: VolumeId, expect: Epoch) -> ApplyResult {
         let volume = self.require_verified(id).await?;
-        let object = volume.object();
-        let previous: Option<String> = query(PREVIOUS_STATE, id).value(self.conn).await?;
-        let Some(previous) = previous else {
-            return Err(object.wrong_state("is not being rolled back; there is nothing to undo"));
+        let Some(previous) = self.previous_state(id).await? else {
+            let remedy = volume.overwritten.last().map_or_else(
+                || "there is nothing to undo".to_owned(),
+                |last| {
+                    format!(
+                        "to undo the last rollback: storctl snapshot rollback {}@{}",
+                        volume.name, last.name
+                    )
+                },
+            );
+            return Err(volume
+                .object()
+                .wrong_state(format!("is not being rolled back; {remedy}")));
         };
-        let previous: PreviousState =
-            serde_json::from_str(&previous).map_err(|error| sqlx::Error::Decode(Box::new(error)))?;
+        self.return_to(&volume, previous, expect, 0).await
+    }
+
+    /// Gives a volume the held replicas of its `previous` state. Its present ones go to the trash for `keep_seconds`.
+    pub(super) async fn return_to(
+        &mut self,
+        volume: &Volume,
+        previous: PreviousState,
+        expect: Epoch,
+        keep_seconds: u64,
+    ) -> ApplyResult {
+        let (id, object) = (volume.row.volume, volume.object());
         if volume.row.view.epoch != expect {
             return Err(object.wrong_state("was changed by another request"));
         }
@@ -238,7 +272,15 @@ impl Apply<'_> {
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
-        self.restore_previous_state(&volume, previous, replicas, &held)
+        let delete = ForcedDelete {
+            expect,
+            allocated: Vec::new(),
+        };
+        self.create_tombstones(volume, &delete).await?;
+        if keep_seconds > 0 {
+            self.hold_previous_state(volume, keep_seconds).await?;
+        }
+        self.restore_previous_state(volume, previous, replicas, &held)
             .await?;
         let message = format!(
             "The rollback of volume {} was undone; the volume has its previous data.",
@@ -252,7 +294,7 @@ impl Apply<'_> {
         self.run(SET_REPLACES, (old, volume, new)).await
     }
 
-    /// Reinstates the old replicas under the next epoch. The partial new replicas become tombstones.
+    /// Reinstates the old replicas under the next epoch. The present ones must have their tombstones.
     async fn restore_previous_state(
         &mut self,
         volume: &Volume,
@@ -261,11 +303,6 @@ impl Apply<'_> {
         held: &[Tombstone],
     ) -> ApplyResult<()> {
         let id = volume.row.volume;
-        let delete = ForcedDelete {
-            expect: volume.row.view.epoch,
-            allocated: Vec::new(),
-        };
-        self.create_tombstones(volume, &delete).await?;
         if let Some(last) = volume.row.replicas.keys().max() {
             self.reserve_replica_number(id, *last).await?;
         }

@@ -1,5 +1,7 @@
 //! Creation, change and deletion of targets.
 
+use stor_api::objects::Secret;
+
 use super::{ChangeTarget, DeleteTarget, StoredTargetSpec, Target, TargetPhase};
 use crate::context::{Apply, ApplyError, ApplyResult, expect_revision};
 use crate::db::{Json, statements};
@@ -145,6 +147,25 @@ impl Apply<'_> {
             }
         }
         Ok(Outcome::Changed)
+    }
+
+    /// Withholds the secret of an initiator, or removes it. The last one with a secret stays listed, because it tells
+    /// that the target needs secrets.
+    pub(crate) async fn lock_out_initiator(
+        &mut self,
+        target: &str,
+        name: &str,
+        removes: bool,
+    ) -> ApplyResult<()> {
+        let mut target = self.require_block_target(target).await?;
+        let is_needed = target.spec.authenticates() && target.spec.initiators.len() == 1;
+        if removes && !is_needed {
+            target.spec.initiators.remove(name);
+        } else if let Some(Some(secret)) = target.spec.initiators.get_mut(name) {
+            *secret = Secret::default();
+        }
+        target.revision = self.index;
+        self.store_target(&target).await
     }
 
     pub(crate) async fn delete_target(&mut self, args: &DeleteTarget) -> ApplyResult {

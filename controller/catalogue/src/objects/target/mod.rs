@@ -73,7 +73,7 @@ pub struct StoredTargetSpec {
     pub ip: IpAddr,
     /// Its prefix length.
     pub prefix: u8,
-    /// The admitted initiators. Either all have a secret, or none.
+    /// The admitted initiators. Either all have a secret, or none. One whose secret is withheld cannot log in.
     pub initiators: BTreeMap<String, Option<Secret>>,
     /// The possible gateways, in order of preference. If empty, all storage nodes.
     pub nodes: Vec<String>,
@@ -88,6 +88,13 @@ impl StoredTargetSpec {
     /// Whether initiators need a secret.
     pub fn authenticates(&self) -> bool {
         self.initiators.values().any(Option::is_some)
+    }
+
+    /// Keeps every initiator that needs a secret from logging in.
+    pub fn withhold_secrets(&mut self) {
+        for secret in self.initiators.values_mut().flatten() {
+            *secret = Secret::default();
+        }
     }
 
     /// The IQN or NQN. Initiators store it, so its form must never change.

@@ -6,8 +6,6 @@ use serde::{Deserialize, Serialize};
 use stor_api::objects::Limits;
 use stor_replication::ids::{Epoch, Lineage, ReplicaId, View, VolumeId};
 
-use crate::feature_version::{CHECKSUMS, INTEGRATIONS, VOLUME_FORMATS, when};
-
 /// The I/O rate limits that an engine enforces on a volume's clients. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RateLimits {
@@ -106,12 +104,7 @@ pub struct VolumeFormat {
 }
 
 impl VolumeFormat {
-    /// The feature version from which every controller knows these settings.
-    pub(crate) fn required_version(&self) -> u32 {
-        when(!self.is_default(), VOLUME_FORMATS)
-    }
-
-    /// Whether every release supports the format.
+    /// Whether the volume has the default sector size and no encryption.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -169,16 +162,6 @@ pub struct NewVolume {
     /// Its first properties. They do not decide whether a repeated request matches.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub properties: BTreeMap<String, String>,
-}
-
-impl NewVolume {
-    /// The feature version from which every controller knows these settings.
-    pub(crate) fn required_version(&self) -> u32 {
-        self.format
-            .required_version()
-            .max(when(self.checksums, CHECKSUMS))
-            .max(when(!self.properties.is_empty(), INTEGRATIONS))
-    }
 }
 
 /// The location chosen for one replica, with the assumptions on which the choice is based.

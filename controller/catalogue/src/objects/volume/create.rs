@@ -5,7 +5,6 @@ use stor_replication::ids::VolumeId;
 use super::{Intent, NewVolume, StoredVolumeSpec, VolumePhase};
 use crate::context::{Apply, ApplyResult, stale_placement};
 use crate::db::{Json, statements};
-use crate::feature_version::DATA_GUARDS;
 use crate::objects::checksums::ChecksumPhase;
 use crate::objects::replica::INSERT_REPLICA;
 use crate::objects::volume;
@@ -23,7 +22,6 @@ statements! {
 impl Apply<'_> {
     pub(crate) async fn create_volume(&mut self, new: &NewVolume) -> ApplyResult {
         let object = Object::new(Kind::Volume, &new.name);
-        self.require_feature_version(new.format.required_version(), &object)?;
         if let Some(volume) = volume::volume_named(self.conn, &new.name).await? {
             self.reject_foreign_volume(&volume)?;
             if volume.phase == VolumePhase::Deleting {
@@ -41,7 +39,7 @@ impl Apply<'_> {
             }
             // After a resize, both the original request and one with the present size match.
             let mut present = volume.spec.clone();
-            if self.feature_version >= DATA_GUARDS && present.size != new.spec.size {
+            if present.size != new.spec.size {
                 present.size = volume
                     .grow_to
                     .filter(|size| *size == new.spec.size)
@@ -113,6 +111,11 @@ impl Apply<'_> {
     }
 
     pub(crate) async fn set_phase(&mut self, volume: VolumeId, phase: VolumePhase) -> ApplyResult<()> {
+        match phase {
+            VolumePhase::Creating => {}
+            VolumePhase::Available => self.keep_overwritten(volume).await?,
+            VolumePhase::Deleting => self.release_overwritten(volume, None).await?,
+        }
         self.run(UPDATE_VOLUME_PHASE, (phase.word(), self.index, volume))
             .await?;
         match phase {

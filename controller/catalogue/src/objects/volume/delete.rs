@@ -11,7 +11,6 @@ use stor_replication::volume_row::{Change, decide};
 use super::{DELETION_DEFERRED, DeleteVolume, ForcedDelete, Intent, Volume, VolumePhase};
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::statements;
-use crate::feature_version::DATA_GUARDS;
 use crate::objects::attachment::DELETE_ATTACHMENT;
 use crate::objects::replica::{DELETE_REPLICAS, ReplicaPhase, view_rejected};
 use crate::objects::scrub::DELETE_SCRUB;
@@ -59,6 +58,28 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
+    /// Deletes a volume of the default trash and its snapshots at once, as a forced deletion does.
+    pub(crate) async fn purge_expendable(&mut self, volume: &Volume) -> ApplyResult<()> {
+        let force = ForcedDelete {
+            expect: volume.row.view.epoch,
+            allocated: Vec::new(),
+        };
+        ensure_deletable(volume, None, false, Some(&force))?;
+        let snapshots = snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await?;
+        for snapshot in snapshots.iter().filter(|one| one.is_live()) {
+            self.ensure_snapshot_unused(snapshot).await?;
+        }
+        if self.dry_run {
+            return Ok(());
+        }
+        self.set_restore_state(volume.row.volume, None).await?;
+        for snapshot in &snapshots {
+            self.delete_snapshot_if_unused(snapshot.id).await?;
+        }
+        self.drop_secondaries(volume).await?;
+        self.replace_with_tombstones(volume, &force).await
+    }
+
     /// Deletes a volume's rows and creates tombstones for its replicas.
     async fn replace_with_tombstones(&mut self, volume: &Volume, force: &ForcedDelete) -> ApplyResult<()> {
         self.create_tombstones(volume, force).await?;
@@ -66,6 +87,7 @@ impl Apply<'_> {
             self.run(statement, volume.row.volume).await?;
         }
         self.release_previous_state(volume.row.volume).await?;
+        self.release_overwritten(volume.row.volume, None).await?;
         self.touch_replica_nodes(volume).await?;
         if let Some(owner) = &volume.row.owner {
             self.touch(owner).await?;
@@ -115,8 +137,7 @@ impl Apply<'_> {
         absent: bool,
         force: Option<&ForcedDelete>,
     ) -> ApplyResult {
-        let (volume, object) = self.volume_to_change(name, None).await?;
-        self.require_feature_version(DATA_GUARDS, &object)?;
+        let (volume, _) = self.volume_to_change(name, None).await?;
         ensure_deletable(&volume, expect, absent, force)?;
         let mut snapshots = snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await?;
         snapshots.retain(Snapshot::is_live);

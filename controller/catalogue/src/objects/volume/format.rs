@@ -5,19 +5,13 @@ use stor_replication::ids::VolumeId;
 use super::{Volume, VolumeFormat};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, statements};
-use crate::feature_version::{REPLICA_REPAIR, VOLUME_FORMATS};
-use crate::outcome::{Object, Outcome};
+use crate::outcome::Outcome;
 
 statements! {
     SET_VOLUME_FORMAT = "UPDATE volumes SET format = ?, revision = ? WHERE id = ?";
 }
 
 impl Apply<'_> {
-    /// Rejects a class's sector size that an older controller would ignore.
-    pub(crate) fn require_sector_size_support(&self, size: Option<u32>, object: &Object) -> ApplyResult<()> {
-        self.require_feature_version(size.map_or(0, |_| VOLUME_FORMATS), object)
-    }
-
     pub(crate) async fn set_format(&mut self, volume: VolumeId, format: &VolumeFormat) -> ApplyResult<()> {
         self.run(SET_VOLUME_FORMAT, (Json(format), self.index, volume))
             .await
@@ -33,7 +27,6 @@ impl Apply<'_> {
 
     pub(crate) async fn rekey_volume(&mut self, name: &str, old: &str, new: &str) -> ApplyResult {
         let (volume, object) = self.volume_to_change(name, None).await?;
-        self.require_feature_version(VOLUME_FORMATS, &object)?;
         let state = match volume.format.wrapped_key.as_deref() {
             Some(current) if current == new => return Ok(Outcome::Unchanged),
             Some(current) if current == old => None,
@@ -50,10 +43,8 @@ impl Apply<'_> {
         for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
             self.touch(node).await?;
         }
-        if self.feature_version >= REPLICA_REPAIR {
-            // The replicas record the wrapped key.
-            self.touch_replica_nodes(&volume).await?;
-        }
+        // The replicas record the wrapped key.
+        self.touch_replica_nodes(&volume).await?;
         let message = format!("The key of volume {name} was changed.");
         self.info("volume-changed", &object, &message).await?;
         Ok(Outcome::Changed)

@@ -25,8 +25,10 @@ use crate::db::words;
 use crate::objects::attachment::{Attach, Attachment, FencedAttachment, Purpose};
 use crate::objects::checksums::{ChecksumPhase, Damage, SnapshotCheck};
 use crate::objects::class::{ClassTimeouts, StoredClassSpec};
+use crate::objects::expendable::Item;
 use crate::objects::replica::ReplicaLocation;
 use crate::objects::scrub::{self, Scrub};
+use crate::objects::snapshot::Overwritten;
 use crate::outcome::{Kind, Object};
 pub use commands::*;
 pub(crate) use delete::*;
@@ -77,6 +79,8 @@ pub struct Volume {
     pub deletion_deferred: bool,
     /// The deferred deletion can be undone.
     pub trash: Option<Box<Trash>>,
+    /// Its place in the default trash.
+    pub expendable: Option<Item>,
     /// The names that the volume had before, oldest first.
     pub former_names: Vec<String>,
     /// The volume can be neither deleted nor rolled back.
@@ -91,6 +95,8 @@ pub struct Volume {
     pub format: VolumeFormat,
     /// A rollback to a snapshot is in progress and can still be undone.
     pub rolling_back: bool,
+    /// What finished rollbacks have overwritten, oldest first.
+    pub overwritten: Vec<Overwritten>,
     /// The name of the snapshot that the rollback's unfinished replicas are created from.
     pub rollback_source: Option<String>,
     /// Descriptive properties set by users.

@@ -13,6 +13,7 @@ use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Json, Loading, Result, from_json, json, optional, parsed, query, statements, uuid};
 use crate::objects::attachment::{Attachment, FencedAttachment, Purpose};
 use crate::objects::checksums::ChecksumPhase;
+use crate::objects::expendable::Item;
 use crate::objects::replica::{ReplicaLocation, ReplicaPhase};
 use crate::objects::scrub::Scrub;
 use crate::outcome::{Kind, Object};
@@ -42,7 +43,8 @@ statements! {
     /// interval in days, and `?3` a JSON list of nodes whose volumes are left out.
     VOLUME_IDS_SCRUB_DUE = "SELECT id FROM (SELECT v.id, v.name, v.checksums, COALESCE(c.scrub_days, ?2) AS days, \
         MAX(julianday(v.created), COALESCE(julianday(s.begun), 0)) AS last FROM volumes v \
-        LEFT JOIN classes c ON c.name = v.class LEFT JOIN scrubs s ON s.volume = v.id WHERE s.phase IS NOT 'running') d \
+        LEFT JOIN classes c ON c.name = v.class LEFT JOIN scrubs s ON s.volume = v.id \
+        WHERE s.phase IS NOT 'running' AND v.expendable = 0) d \
         WHERE days > 0 AND last + days <= julianday(?1) + 0.001 AND (SELECT (COUNT(*) > 1 OR d.checksums IS 'on') \
         AND NOT MAX(in_sync = 0 OR node IN (SELECT value FROM json_each(?3))) FROM replicas WHERE volume = d.id) \
         ORDER BY last, name";
@@ -77,7 +79,9 @@ statements! {
         IIF(v.former IS NULL, NULL, (SELECT n.name FROM replicas r CROSS JOIN snapshots n ON n.id = r.source_snapshot \
         WHERE r.volume = v.id AND r.phase = 'creating')) AS rollback_source, \
         COALESCE(v.restore, 'null') AS restore, EXISTS (SELECT 1 FROM mirrors WHERE volume = v.id AND standby) AS standby, \
-        COALESCE(v.trash, 'null') AS trash, v.former_names, v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
+        (SELECT json_group_array(json_object('since', o.since, 'name', o.name, 'time', o.time, \
+        'keep_seconds', o.keep_seconds)) FROM overwritten o WHERE o.volume = v.id) AS overwritten, \
+        COALESCE(v.trash, 'null') AS trash, v.expendable, v.former_names, v.format, v.pinned_class, v.min_in_sync_explicit, v.min_in_sync_target, \
         v.blank, v.retired, v.protected, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
         s.remaining, s.begun, s.ended, s.completed, s.open, s.open_bad, s.unreadable, s.inherited, \
@@ -168,9 +172,10 @@ impl FromRow<'_, SqliteRow> for Volume {
                 number: row.try_get("number")?,
             }),
         };
+        let (volume, since) = (VolumeId(uuid(row, "id")?), row.try_get("expendable")?);
         Ok(Self {
             row: VolumeRow {
-                volume: VolumeId(uuid(row, "id")?),
+                volume,
                 size: row.try_get("size")?,
                 revision: row.try_get("revision")?,
                 view: View {
@@ -203,6 +208,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             protected: row.try_get("protected")?,
             deletion_deferred: row.try_get("retired")?,
             trash: json(row, "trash")?,
+            expendable: (since > 0).then_some(Item { since, volume }),
             former_names: json(row, "former_names")?,
             format: json(row, "format")?,
             checksums: optional(row, "checksums", ChecksumPhase::from_word)?,
@@ -210,6 +216,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             pool_errors: json(row, "pool_errors")?,
             snapshot_checks: json(row, "snapshot_checks")?,
             rolling_back: row.try_get("goes_back")?,
+            overwritten: json(row, "overwritten")?,
             rollback_source: row.try_get("rollback_source")?,
             properties: json(row, "properties")?,
             pinned_class: optional(row, "pinned_class", from_json)?,

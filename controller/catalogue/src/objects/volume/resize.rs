@@ -13,7 +13,6 @@ use stor_replication::volume_row::{Change, Rejection, decide};
 use super::{Intent, Placement};
 use crate::context::{Apply, ApplyResult, expect_revision};
 use crate::db::{Loading, query, statements};
-use crate::feature_version::{FAULT_RECOVERY, PROTECTION};
 use crate::objects::replica::view_rejected;
 use crate::outcome::Outcome;
 
@@ -43,9 +42,7 @@ impl Apply<'_> {
         volume.ensure_may(Intent::Resize)?;
         let target = volume.row.size.max(volume.grow_to.unwrap_or(0));
         // A caller that adds to the size that it has read must learn that another one has done the same.
-        if size != target || self.feature_version >= PROTECTION {
-            expect_revision(&object, expect, volume.row.revision)?;
-        }
+        expect_revision(&object, expect, volume.row.revision)?;
         if size == target {
             return Ok(Outcome::Unchanged);
         }
@@ -79,7 +76,7 @@ impl Apply<'_> {
             return Ok(Outcome::Unchanged);
         }
         // The resize was cancelled after this was proposed.
-        if self.feature_version >= FAULT_RECOVERY && volume.grow_to.is_none_or(|target| target < size) {
+        if volume.grow_to.is_none_or(|target| target < size) {
             return Ok(Outcome::Unchanged);
         }
         // A replica that joined the in-sync set after the proposal may not have grown yet.
@@ -109,7 +106,6 @@ impl Apply<'_> {
 
     pub(crate) async fn cancel_resize(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
         let (volume, object) = self.volume_to_change(name, None).await?;
-        self.require_feature_version(FAULT_RECOVERY, &object)?;
         volume.ensure_may(Intent::Rely)?;
         if volume.grow_to.is_none() {
             return Ok(Outcome::Unchanged);

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeMap;
 
-use stor_api::objects::SCHEDULE_PROPERTY;
+use stor_api::objects::{COPY_OF_PROPERTY, SCHEDULE_PROPERTY};
 use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
 
 use super::{Intent, RateLimits, Volume};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, query, statements};
-use crate::feature_version::{BACKUPS, DATA_GUARDS};
+use crate::feature_version::DEFAULT_TRASH;
 use crate::objects::attachment::{Attach, Purpose};
 use crate::objects::class;
 use crate::outcome::{Kind, Object, Outcome};
@@ -98,9 +98,7 @@ impl Apply<'_> {
         if properties == volume.properties {
             return Ok(Outcome::Unchanged);
         }
-        if let Some(schedule) = changes.get(SCHEDULE_PROPERTY).filter(|name| !name.is_empty())
-            && self.feature_version >= BACKUPS
-        {
+        if let Some(schedule) = changes.get(SCHEDULE_PROPERTY).filter(|name| !name.is_empty()) {
             self.require_joinable_schedule(schedule, volume.spec.tenant.as_deref())
                 .await?;
         }
@@ -127,11 +125,17 @@ impl Apply<'_> {
             return Err(Object::new(Kind::Class, class).not_found());
         };
         let spec = volume.spec.with_class(class);
-        if spec == volume.spec && volume.pinned_class.is_none() {
+        // A copy that a user puts in a class joins the schedules of that class.
+        let mut properties = volume.properties.clone();
+        let was_copy = self.feature_version >= DEFAULT_TRASH && properties.remove(COPY_OF_PROPERTY).is_some();
+        if spec == volume.spec && volume.pinned_class.is_none() && !was_copy {
             return Ok(Outcome::Unchanged);
         }
         if self.dry_run {
             return Ok(Outcome::Changed);
+        }
+        if was_copy {
+            self.store_properties(volume.row.volume, &properties).await?;
         }
         self.run(SET_CLASS, (class, Json(&spec), self.index, volume.row.volume))
             .await?;
@@ -179,7 +183,6 @@ impl Apply<'_> {
         protected: bool,
     ) -> ApplyResult {
         let (volume, object) = self.volume_to_change(name, expect).await?;
-        self.require_feature_version(DATA_GUARDS, &object)?;
         if volume.protected == protected {
             return Ok(Outcome::Unchanged);
         }

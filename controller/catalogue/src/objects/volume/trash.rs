@@ -20,13 +20,20 @@ use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
     SET_TRASH = "UPDATE volumes SET trash = ?1, retired = ?1 IS NOT NULL, revision = ?2 WHERE id = ?3";
+    SET_EXPENDABLE = "UPDATE volumes SET expendable = ?2 WHERE id = ?1 AND expendable <> ?2";
+    SET_SNAPSHOTS_EXPENDABLE = "UPDATE snapshots SET expendable = ?2 WHERE volume = ?1 AND expendable <> ?2";
     TRASH_CLOCK = "SELECT trash_clock FROM cluster";
     AGE_TRASH = "UPDATE cluster SET trash_clock = trash_clock + ?";
-    HAS_TRASH = "SELECT EXISTS (SELECT 1 FROM volumes WHERE trash IS NOT NULL)";
-    COUNT_TENANT_TRASH = "SELECT COUNT(*) FROM volumes WHERE trash IS NOT NULL AND +tenant = ?";
-    TRASH_IDS_EXPIRED = "SELECT id FROM volumes WHERE trash IS NOT NULL AND phase <> 'deleting' \
+    HAS_TRASH = "SELECT EXISTS (SELECT 1 FROM volumes WHERE trash IS NOT NULL) \
+        OR EXISTS (SELECT 1 FROM overwritten) OR EXISTS (SELECT 1 FROM deleted_backups)";
+    COUNT_TENANT_TRASH = "SELECT COUNT(*) FROM volumes WHERE trash IS NOT NULL AND +tenant = ? AND expendable = 0";
+    COUNT_TRASHED_SNAPSHOTS = "SELECT COUNT(*) FROM volumes v CROSS JOIN snapshots s ON s.volume = v.id \
+        WHERE v.trash IS NOT NULL AND v.trash ->> 'since' IS NOT NULL AND +v.tenant = ? AND v.expendable = 0";
+    TRASH_IDS_EXPIRED = "SELECT id FROM volumes WHERE trash IS NOT NULL AND phase <> 'deleting' AND expendable = 0 \
         AND unixepoch(trash ->> '$.since.time', 'subsec') + (trash ->> 'keep_seconds') <= unixepoch(?, 'subsec')";
-    pub(crate) HOLD_TRASH = "UPDATE volumes SET trash = json_set(trash, '$.keep_seconds', NULL) WHERE trash IS NOT NULL";
+    pub(crate) HOLD_TRASH = "UPDATE volumes SET expendable = 0, \
+        trash = json_remove(json_set(trash, '$.keep_seconds', NULL), '$.is_expendable') WHERE trash IS NOT NULL";
+    pub(crate) HOLD_TRASHED_SNAPSHOTS = "UPDATE snapshots SET expendable = 0 WHERE expendable <> 0";
 }
 
 /// The deletion of a volume, while it can be undone. It is stored as JSON.
@@ -40,6 +47,9 @@ pub struct Trash {
     pub keep_seconds: Option<u64>,
     /// When that time began. `None` while the volume waits for its snapshots under its own name.
     pub since: Option<TrashTime>,
+    /// Nobody has asked for the trash; see [`crate::expendable`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_expendable: bool,
 }
 
 /// A point in time by two clocks. A wrong wall clock alone must not empty the trash.
@@ -74,12 +84,20 @@ pub struct TrashVolume {
     pub keep_seconds: u64,
     /// What happens to its snapshots.
     pub snapshots: WithSnapshots,
+    /// See [`Trash::is_expendable`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_expendable: bool,
 }
 
 impl Volume {
     /// Whether the volume is in the trash and has given up its name. Lists omit it.
     pub fn is_hidden(&self) -> bool {
         self.trash.as_ref().is_some_and(|trash| trash.since.is_some())
+    }
+
+    /// Whether the volume is in the default trash, where it must be in nobody's way.
+    pub fn is_expendable(&self) -> bool {
+        self.expendable.is_some()
     }
 
     /// A valid name that shows the former one.
@@ -101,6 +119,7 @@ pub fn trash_clock(conn: &mut SqliteConnection) -> Loading<'_, Option<u64>> {
 }
 
 /// Loads the volumes whose time in the trash has ended by both the wall clock `now` and the trash's `clock`.
+/// The default trash is left out.
 pub fn expired_trash<'a>(
     conn: &'a mut SqliteConnection,
     now: &'a Time,
@@ -159,17 +178,15 @@ impl Apply<'_> {
             deleted: self.at.clone(),
             keep_seconds: Some(args.keep_seconds),
             since: None,
+            is_expendable: args.is_expendable,
         });
         let (kind, state) = if waits {
             ("volume-retired", DELETION_DEFERRED.to_owned())
         } else {
-            trash.since = Some(TrashTime {
-                time: self.at.clone(),
-                clock: query(TRASH_CLOCK, ())
-                    .optional_value(self.conn)
-                    .await?
-                    .unwrap_or(0),
-            });
+            trash.since = Some(self.trash_time().await?);
+            if trash.is_expendable {
+                self.set_expendable(&volume, self.index).await?;
+            }
             self.store_name(&volume, &hidden_name).await?;
             self.stash_annotations(&volume, false).await?;
             let time = trash.keep_seconds.map(duration::exact);
@@ -206,10 +223,16 @@ impl Apply<'_> {
             self.require_free_name(name).await?;
             self.require_room_for_annotation(&volume, name).await?;
         }
+        if volume.is_expendable() {
+            let size = volume.row.size.max(volume.grow_to.unwrap_or(0));
+            self.check_quota(volume.spec.tenant.as_deref(), (1, size), &[])
+                .await?;
+        }
         if self.dry_run {
             return Ok(Outcome::Changed);
         }
         self.run(SET_TRASH, (None::<&str>, self.index, id)).await?;
+        self.set_expendable(&volume, 0).await?;
         self.store_name(&volume, name).await?;
         if trash.name != *name {
             // LINSTOR's clients know a volume only by its own name.
@@ -226,6 +249,22 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
+    async fn set_expendable(&mut self, volume: &Volume, since: u64) -> ApplyResult<()> {
+        for statement in [SET_EXPENDABLE, SET_SNAPSHOTS_EXPENDABLE] {
+            self.run(statement, (volume.row.volume, since)).await?;
+        }
+        Ok(())
+    }
+
+    /// The time of this command.
+    pub(crate) async fn trash_time(&mut self) -> ApplyResult<TrashTime> {
+        let clock = query(TRASH_CLOCK, ()).optional_value(self.conn).await?;
+        Ok(TrashTime {
+            time: self.at.clone(),
+            clock: clock.unwrap_or(0),
+        })
+    }
+
     pub(crate) async fn age_trash(&mut self, seconds: u64) -> ApplyResult {
         if !self.dry_run {
             self.run(AGE_TRASH, seconds).await?;
@@ -235,11 +274,18 @@ impl Apply<'_> {
 
     /// The end of a rejection that counts a tenant's volumes, which the user may not find in the list.
     pub(crate) async fn mention_trash(&mut self, tenant: &str) -> ApplyResult<String> {
-        Ok(
-            match query(COUNT_TENANT_TRASH, tenant).value::<u64>(self.conn).await? {
-                0 => String::new(),
-                count => format!(", with {count} in the trash (storctl volume list --deleted)"),
-            },
-        )
+        self.mention(COUNT_TENANT_TRASH, tenant).await
+    }
+
+    /// The same for its snapshots.
+    pub(crate) async fn mention_trashed_snapshots(&mut self, tenant: &str) -> ApplyResult<String> {
+        self.mention(COUNT_TRASHED_SNAPSHOTS, tenant).await
+    }
+
+    async fn mention(&mut self, statement: &'static str, tenant: &str) -> ApplyResult<String> {
+        Ok(match query(statement, tenant).value::<u64>(self.conn).await? {
+            0 => String::new(),
+            count => format!(", with {count} in the trash (storctl volume list --deleted)"),
+        })
     }
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use stor_api::objects::PlanDetails;
+use stor_api::objects::Plan;
 use stor_catalogue::{Action, api_token, login};
 
 use crate::cluster::ReadView;
 use crate::operations::{Result, webhook};
 
-pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDetails) -> Result<()> {
+pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -> Result<()> {
     match action {
         Action::EndSession { name } if name.starts_with("user:") => {
             let selected = login::selected_sessions(view.rows(), name).await?.into_iter();

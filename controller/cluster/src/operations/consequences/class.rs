@@ -1,7 +1,7 @@
 //! What the change of a class means for its volumes.
 
 use stor_api::objects::ConsequenceKind::LeavesVolumesBehind;
-use stor_api::objects::{Checksums, PlanDetails};
+use stor_api::objects::{Checksums, Plan};
 use stor_catalogue::class::{self, Class, StoredClassSpec};
 use stor_catalogue::volume::{VolumeFilter, volumes_matching};
 use stor_catalogue::{Action, pool};
@@ -11,7 +11,7 @@ use stor_decisions::protection::volumes;
 use crate::cluster::ReadView;
 use crate::operations::Result;
 
-pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDetails) -> Result<()> {
+pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -> Result<()> {
     match action {
         Action::CreateClass(spec) => add_missing_pool(view, spec, plan).await?,
         Action::ChangeClass(args) => {
@@ -28,7 +28,7 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
 }
 
 /// A class may be created before its pool, so this is no refusal.
-async fn add_missing_pool(view: &mut ReadView, spec: &StoredClassSpec, plan: &mut PlanDetails) -> Result<()> {
+async fn add_missing_pool(view: &mut ReadView, spec: &StoredClassSpec, plan: &mut Plan) -> Result<()> {
     if let Some(name) = &spec.pool
         && !pool::pools(view.rows())
             .await?
@@ -47,7 +47,7 @@ async fn add_left_behind(
     view: &mut ReadView,
     old: &StoredClassSpec,
     new: &StoredClassSpec,
-    plan: &mut PlanDetails,
+    plan: &mut Plan,
 ) -> Result<()> {
     if old.places_like(new) {
         return Ok(());

@@ -4,73 +4,128 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use stor_api::objects::ConsequenceKind::DeletesData;
-use stor_api::objects::{Consequence, PlanDetails};
+use stor_api::objects::{Consequence, Plan};
 use stor_api::size;
+use stor_catalogue::expendable::Part;
 use stor_catalogue::mirror::Switch;
 use stor_catalogue::node::EvacuationMode;
 use stor_catalogue::pool::{self, Device, ReplacePool};
+use stor_catalogue::scrub::StartScrub;
 use stor_catalogue::snapshot::{self, SnapshotFilter, SnapshotReplica};
-use stor_catalogue::volume::{self, TrashVolume, Volume, VolumeFilter, WithSnapshots};
+use stor_catalogue::volume::{self, Placement, TrashVolume, Volume, VolumeFilter, WithSnapshots};
 use stor_catalogue::{Action, schedule};
 use stor_decisions::protection::{kept, volumes};
 use stor_input::duration;
 
 use super::short_time;
 use crate::cluster::ReadView;
-use crate::operations::Result;
 use crate::operations::lookup::require_volume;
+use crate::operations::{Result, expendable};
 
-pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDetails) -> Result<()> {
+pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -> Result<()> {
     let found = match action {
         Action::DeleteVolume(args) => Some(deletion(view, &args.name, false).await?),
         Action::DeferVolumeDeletion(args) => Some(deletion(view, &args.name, false).await?),
         Action::DeleteVolumeAndSnapshots(args) => Some(deletion(view, &args.name, true).await?),
         Action::TrashVolume(args) => {
             let volume = require_volume(view, &args.name).await?;
-            plan.notes.push(undo_note(&volume, args));
-            Some(move_to_trash(&volume, args).about(volume.row.volume))
+            let lacks_room = args.is_expendable && expendable::lacks_room(view, &volume).await?;
+            if !lacks_room {
+                plan.notes.push(undo_note(&volume, args));
+            }
+            Some(move_to_trash(&volume, args, lacks_room).about(volume.row.volume))
         }
         Action::DeleteSnapshot(args) => snapshot::snapshot(view.rows(), args.snapshot).await?.map(|one| {
             let name = one.full_name();
-            DeletesData.because(format!(
-                "Snapshot {name} will be deleted. Volumes created from it are not affected."
-            ))
+            DeletesData
+                .because(format!(
+                    "Snapshot {name} will be deleted. Volumes created from it are not affected."
+                ))
+                .about(one.id)
         }),
         Action::RollBack(args) => snapshot::snapshot(view.rows(), args.snapshot).await?.map(|one| {
-            DeletesData.because(format!(
-                "Volume {} will be rolled back to its state at {}. All data written since then will be lost.",
-                one.volume_name,
-                short_time(&one.created)
-            ))
+            rollback(
+                &one.volume_name,
+                &format!("its state at {}", short_time(&one.created)),
+                args.keep_seconds,
+            )
+            .about(one.id)
         }),
-        Action::DeleteBackup(job) => job.subject.backups.first().map(|(backup, _)| {
-            let remote = &job.remote;
-            DeletesData.because(format!(
-                "Backup {backup} will be deleted from remote {remote}. This cannot be undone."
-            ))
+        Action::Reinstate(args) => volume::volume(view.rows(), args.item.volume)
+            .await?
+            .map(|volume| {
+                let state = "its state before an earlier rollback";
+                rollback(&volume.name, state, args.keep_seconds).about(args.item.since)
+            }),
+        Action::DeleteBackup(job) => job.subject.backups.first().map(|(backup, snapshot)| {
+            let message = format!(
+                "Backup {backup} will be deleted from remote {}. This cannot be undone.",
+                job.remote
+            );
+            DeletesData.because(message).about(snapshot)
         }),
-        Action::AcceptLostSectors(args) => Some(DeletesData.because(format!(
-            "Reads of all lost sectors of volume {} will return wrong data.",
-            args.volume
-        ))),
-        Action::StartScrub(args) => args.prefer.as_ref().map(|node| {
-            DeletesData.because(format!(
-                "Where the replicas of volume {} differ without a majority, the others will be overwritten with the \
-                 data on node {node}.",
+        Action::TrashBackup(args) => args.job.subject.backups.first().map(|(backup, snapshot)| {
+            let (remote, time) = (&args.job.remote, duration::exact(args.keep_seconds));
+            plan.notes.push(format!(
+                "to undo the deletion: storctl backup undelete {backup} --remote {remote}"
+            ));
+            let message = format!(
+                "Backup {backup} will be moved to the trash, and deleted from remote {remote} after {time}."
+            );
+            DeletesData.because(message).about(snapshot)
+        }),
+        Action::AcceptLostSectors(args) => {
+            let message = format!(
+                "Reads of all lost sectors of volume {} will return wrong data.",
                 args.volume
-            ))
-        }),
+            );
+            Some(
+                DeletesData
+                    .because(message)
+                    .about(require_volume(view, &args.volume).await?.row.volume),
+            )
+        }
+        Action::StartScrub(StartScrub {
+            volume,
+            prefer: Some(node),
+            ..
+        }) => {
+            let message = format!(
+                "Where the replicas of volume {volume} differ without a majority, the others will be overwritten with \
+                 the data on node {node}."
+            );
+            Some(
+                DeletesData
+                    .because(message)
+                    .about(require_volume(view, volume).await?.row.volume),
+            )
+        }
         Action::AcceptRollback(args) => volume::volume(view.rows(), args.volume).await?.map(|volume| {
-            DeletesData.because(format!("Volume {} will lose its later writes.", volume.name))
+            DeletesData
+                .because(format!("Volume {} will lose its later writes.", volume.name))
+                .about(args.volume)
         }),
         Action::RestoreInPlace(args) => volume::volume(view.rows(), args.volume).await?.map(|volume| {
-            DeletesData.because(format!(
-                "Volume {} will be overwritten with backup {}. A snapshot keeps its present content.",
-                volume.name, args.record.description.backup
-            ))
+            DeletesData
+                .because(format!(
+                    "Volume {} will be overwritten with backup {}. A snapshot keeps its present content.",
+                    volume.name, args.record.description.backup
+                ))
+                .about(args.volume)
+                .about(args.record.description.snapshot_id)
         }),
         Action::SwitchMirrors(args) => (args.switch == Switch::Force)
             .then(|| DeletesData.because("The writes that have not reached this cluster will be missing.")),
+        Action::CreateVolume(new) => {
+            plan.notes
+                .extend(never_full(view, &new.name, new.spec.size, &new.placements));
+            None
+        }
+        Action::ResizeVolume(args) => {
+            plan.notes
+                .extend(never_full(view, &args.name, args.size, &args.pools));
+            None
+        }
         Action::CreatePool(spec) => wipe(&spec.node, &spec.devices),
         Action::ExtendPool(args) => wipe(&args.node, &args.spec.devices),
         Action::ReplacePool(ReplacePool { spec, .. }) => {
@@ -78,7 +133,9 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
             let (name, node) = (&spec.name, &spec.node);
             let old = pool::pool(view.rows(), name, node).await?;
             old.filter(|old| old.replicas > 0).map(|_| {
-                DeletesData.because(format!("The replicas on the old storage of pool {name} on {node} will be given up."))
+                DeletesData.because(format!(
+                    "The replicas on the old storage of pool {name} on {node} will be given up."
+                ))
             })
         }
         Action::DeletePool(args) => abandoned_snapshots(view, &args.node, Some(&args.name)).await?,
@@ -110,6 +167,8 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
         | Action::CreateFullBackup(_)
         | Action::RestoreBackup(_)
         | Action::VerifyBackup(_)
+        | Action::UndeleteBackup(_)
+        | Action::GiveUp(_)
         | Action::AssignBackupJob(_)
         | Action::FinishBackupJob(_)
         | Action::CancelBackupJob { .. }
@@ -117,6 +176,8 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
         | Action::RotateCa(_)
         | Action::DropPreviousCa { .. }
         | Action::RecoverRevokedKeys { .. }
+        | Action::ResumeAccess
+        | Action::HandOverBackups(_)
         | Action::SetTenantCeiling(_)
         | Action::SetClassCeiling(_)
         | Action::SetChecksums(_)
@@ -125,7 +186,9 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
         | Action::CreateClass(_)
         | Action::ChangeClass(_)
         | Action::DeleteClass(_)
-        | Action::InitCluster { .. } | Action::RenameCluster { .. } | Action::RecordClusterName { .. }
+        | Action::InitCluster { .. }
+        | Action::RenameCluster { .. }
+        | Action::RecordClusterName { .. }
         | Action::RaiseFeatureVersion { .. }
         | Action::Note(_)
         | Action::StartRebalance { .. }
@@ -184,6 +247,7 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
         | Action::ContinueScheduleRun(_)
         | Action::RewindSchedule(_)
         | Action::PruneSnapshots(_)
+        | Action::StartScrub(_)
         | Action::EndScrub(_)
         | Action::AcknowledgeScrub { .. }
         | Action::AddSigningKey(_)
@@ -213,14 +277,12 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
         | Action::FinishImport(_)
         | Action::StartExport(_)
         | Action::EndTransfer(_)
-        | Action::CreateVolume(_)
         | Action::ProtectVolume(_)
         | Action::UndeleteVolume(_)
         | Action::AgeTrash { .. }
         | Action::AcceptNoBackups { .. }
         | Action::RenameVolume(_)
         | Action::SetReplicaCount(_)
-        | Action::ResizeVolume(_)
         | Action::CancelResize(_)
         | Action::SetMinInSync(_)
         | Action::SetVolumeProperties(_)
@@ -237,12 +299,48 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDet
     Ok(())
 }
 
+fn rollback(volume: &str, state: &str, keep_seconds: u64) -> Consequence {
+    let fate = match keep_seconds {
+        0 => "All data written since then will be lost.".to_owned(),
+        time => format!(
+            "The trash keeps its present content for {}, while its pools have room.",
+            duration::exact(time)
+        ),
+    };
+    DeletesData.because(format!("Volume {volume} will be rolled back to {state}. {fate}"))
+}
+
+/// The note for a volume that is larger than one of its pools.
+fn never_full(view: &ReadView, name: &str, bytes: u64, pools: &[Placement]) -> Option<String> {
+    let capacity = |at: &Placement| {
+        Some(
+            view.observations
+                .node(&at.node)?
+                .pools
+                .get(&at.pool)?
+                .capacity_bytes,
+        )
+    };
+    let smallest = pools
+        .iter()
+        .filter_map(capacity)
+        .min()
+        .filter(|capacity| (1..bytes).contains(capacity))?;
+    Some(format!(
+        "volume {name} can hold only {} of its {}, until its pools are enlarged",
+        size::format(smallest),
+        size::format(bytes)
+    ))
+}
+
 async fn lost_node(view: &mut ReadView, node: &str) -> Result<Consequence> {
     let mut only_there = volume::volumes_matching(view.rows(), VolumeFilter::Node(node)).await?;
     only_there.retain(|one| {
-        one.row
-            .in_sync()
-            .all(|id| one.row.replicas.get(&id).is_some_and(|at| at.node == node))
+        !one.is_expendable()
+            && one
+                .row
+                .in_sync()
+                .all(|id| one.row.replicas.get(&id).is_some_and(|at| at.node == node))
     });
     let names: Vec<_> = only_there.into_iter().map(|one| one.name).collect();
     let mut message = format!("The replicas on node {node} will be given up, and rebuilt from the others.");
@@ -267,14 +365,23 @@ async fn deletion(view: &mut ReadView, name: &str, with_snapshots: bool) -> Resu
     Ok(DeletesData.because(message).about(volume.row.volume))
 }
 
-fn move_to_trash(volume: &Volume, args: &TrashVolume) -> Consequence {
+fn move_to_trash(volume: &Volume, args: &TrashVolume, lacks_room: bool) -> Consequence {
     let what = match args.snapshots {
         WithSnapshots::Refuse => "will be moved to the trash",
         WithSnapshots::Delete => "and its snapshots will be moved to the trash",
         WithSnapshots::Keep => "will be moved to the trash once no snapshot needs it",
     };
     let end = seconds_in_trash(volume, args).map_or_else(String::new, |time| {
-        format!(", and deleted for good after {}", duration::exact(time))
+        match (lacks_room, args.is_expendable) {
+            (true, _) => {
+                ", and deleted for good within seconds, because one of its pools needs the space".to_owned()
+            }
+            (_, true) => format!(
+                ", and deleted for good after {}, or when a pool needs the space",
+                duration::exact(time)
+            ),
+            _ => format!(", and deleted for good after {}", duration::exact(time)),
+        }
     });
     DeletesData.because(format!(
         "Volume {} ({}) {what}{end}.",
@@ -325,8 +432,10 @@ async fn abandoned_snapshots(
 ) -> Result<Option<Consequence>> {
     let all = snapshot::snapshots(view.rows(), SnapshotFilter::StoredOn(node, pool)).await?;
     let is_here = |copy: &SnapshotReplica| copy.node == node && pool.is_none_or(|pool| copy.pool == pool);
+    let expendable = stor_catalogue::expendable::items(view.rows(), Part::StoredOn(node, pool)).await?;
     let lost = all
         .iter()
+        .filter(|one| expendable.iter().all(|item| item.volume != one.volume))
         .filter(|one| one.is_live() && one.replicas.values().all(is_here));
     let count = lost.count();
     Ok((count > 0)

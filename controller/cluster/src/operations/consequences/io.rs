@@ -1,7 +1,7 @@
 //! The commands that interrupt I/O.
 
 use stor_api::objects::ConsequenceKind::InterruptsIo;
-use stor_api::objects::{AttachmentState, PlanDetails};
+use stor_api::objects::{AttachmentState, Plan};
 use stor_api::size::{self, MIN_PLAUSIBLE_BANDWIDTH};
 use stor_catalogue::attachment::SecondaryChange;
 use stor_catalogue::volume::{self, RateLimits};
@@ -12,7 +12,7 @@ use stor_replication::ids::VolumeId;
 use crate::cluster::ReadView;
 use crate::operations::Result;
 
-pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut PlanDetails) -> Result<()> {
+pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -> Result<()> {
     let message = match action {
         Action::SetRateLimits(args) => stall(&format!("Volume {}", args.name), args.limits),
         Action::SetClassCeiling(args) => stall(&format!("Each volume of class {}", args.name), args.ceiling),

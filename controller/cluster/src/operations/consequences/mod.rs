@@ -1,7 +1,7 @@
 //! The consequences of a command: the effects that a user may not intend.
 //!
 //! Every dry run reports them, and clients only show them. They refuse only a request that names those that were
-//! confirmed, because programs that were written for earlier releases do not know them.
+//! confirmed, because a program that calls the API need not know them.
 
 mod access;
 mod class;
@@ -9,9 +9,10 @@ mod data;
 mod io;
 mod protection;
 mod reused_name;
+mod trash;
 
 use futures_util::future::BoxFuture;
-use stor_api::objects::{ConsequenceKind, PlanDetails};
+use stor_api::objects::{ConsequenceKind, Plan};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::{Action, Time, snapshot, volume};
 
@@ -25,7 +26,7 @@ pub(super) fn add<'a>(
     ctx: &'a Context,
     view: &'a mut ReadView,
     actions: Vec<Action>,
-    plan: &'a mut PlanDetails,
+    plan: &'a mut Plan,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let drafted = std::mem::take(&mut plan.consequences);
@@ -34,6 +35,7 @@ pub(super) fn add<'a>(
             io::add(view, action, plan).await?;
             class::add(view, action, plan).await?;
             access::add(view, action, plan).await?;
+            trash::add(view, action, plan).await?;
         }
         for found in protection::compare(ctx, view, actions)
             .await?
@@ -49,7 +51,7 @@ pub(super) fn add<'a>(
 }
 
 /// Adds to `plan` the objects that make `action` change nothing.
-pub(super) async fn add_existing(view: &mut ReadView, action: &Action, plan: &mut PlanDetails) -> Result<()> {
+pub(super) async fn add_existing(view: &mut ReadView, action: &Action, plan: &mut Plan) -> Result<()> {
     for object in created_by(action) {
         let since = creation_time(view, &object).await?;
         let since = since.map_or_else(String::new, |time| format!(" (since {})", short_time(&time)));

@@ -39,6 +39,10 @@ pub(super) async fn compare(
         unchanged.retain(|one| view.may_see(one.tenant.as_ref()));
     }
     let mut found = losses(&states, &unchanged, ctx.tenant(), Timestamp::now());
+    // The messages have only names, which other volumes may have when the user confirms them.
+    let ids: BTreeSet<_> = before.holders.iter().map(|one| one.id.to_string()).collect();
+    let ids = Vec::from_iter(ids).join(" ");
+    found = found.into_iter().map(|one| one.about(&ids)).collect();
     let names: BTreeSet<_> = before.holders.iter().map(|one| (one.id, &one.name)).collect();
     let takes_name = |one: &&Holder| !one.is_deleted && !names.contains(&(one.id, &one.name));
     for new in after.holders.iter().filter(takes_name).chain(&clones) {
@@ -60,7 +64,12 @@ async fn planned_clone(
 ) -> Result<Holder> {
     let source = require_volume(view, &snapshot.volume).await?;
     let mut replicas = into.replicas;
-    if let Some(name) = &into.class {
+    let class = into
+        .class
+        .clone()
+        .or_else(|| source.spec.class.clone())
+        .filter(|name| !name.is_empty());
+    if let Some(name) = &class {
         replicas = replicas.or(class::class(view.rows(), name)
             .await?
             .map(|class| class.spec.replicas));
@@ -70,7 +79,7 @@ async fn planned_clone(
     Ok(Holder {
         id: into.id,
         name: into.name.clone(),
-        class: into.class.clone(),
+        class,
         tenant: source.spec.tenant,
         properties: into.properties.clone(),
         protected: false,

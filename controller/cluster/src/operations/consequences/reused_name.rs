@@ -4,13 +4,16 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use stor_api::objects::ConsequenceKind::ReducesBackups;
-use stor_api::objects::PlanDetails;
+use stor_api::objects::Plan;
 use stor_backup::Query;
+use stor_catalogue::backup;
 use stor_catalogue::remote::{self, StoredRemoteSpec};
 use stor_catalogue::volume::{VolumeFilter, volumes_matching};
 use stor_host::lock;
 
 use crate::cluster::Context;
+use crate::operations::backup::is_in_trash;
+use crate::operations::backup_owners::retain_own;
 use crate::operations::{Result, remote_request};
 
 /// How long the plan of a new volume waits for a remote.
@@ -23,25 +26,31 @@ const LOOKUP_PAUSE: Duration = Duration::from_secs(30);
 pub(crate) async fn of_reused_name(
     ctx: &Context,
     (name, owner): (&str, Option<&str>),
-    plan: &mut PlanDetails,
+    plan: &mut Plan,
 ) -> Result<()> {
     let mut view = ctx.read_view().await?;
-    let deleted = volumes_matching(view.rows(), VolumeFilter::InTrash(name)).await?;
-    if deleted.iter().any(|one| view.may_see(one.spec.tenant.as_ref())) {
+    let mut deleted = volumes_matching(view.rows(), VolumeFilter::InTrash(name)).await?;
+    deleted.retain(|one| view.may_see(one.spec.tenant.as_ref()));
+    if deleted.iter().any(|one| !one.is_expendable()) {
         plan.consequences.push(ReducesBackups.because(format!(
             "Volume {name} will be empty, although the trash has an earlier volume {name}. To get that data back, use \
              `storctl volume undelete {name}` instead."
         )));
     }
     let mut remotes = remote::remotes(view.rows()).await?;
-    drop(view);
     remotes.retain(|one| one.is_granted_to(ctx.tenant()));
+    let mut deleted_backups = Vec::new();
+    for remote in &remotes {
+        deleted_backups.extend(backup::deleted(view.rows(), &remote.spec.name).await?);
+    }
+    deleted_backups.retain(|one| one.backup.volume == name);
+    drop(view);
     let failures = &ctx.cluster().unreachable_remotes;
     lock(failures).retain(|_, failed| failed.elapsed() < LOOKUP_PAUSE);
     let query = Query {
         volume: Some(name.to_owned()),
         tenant: ctx.tenant().or(owner).map(str::to_owned),
-        limit: 1,
+        limit: (deleted_backups.len() + 1).min(remote_request::MAX_PAGE),
         ..Query::default()
     };
     let query = &query;
@@ -51,8 +60,17 @@ pub(crate) async fn of_reused_name(
         }
         let listing =
             tokio::time::timeout(LOOKUP_TIMEOUT, remote_request::list(ctx, remote, query.clone())).await;
-        if let Ok(Ok(listing)) = listing {
-            return Some(!listing.entries.is_empty());
+        if let Ok(Ok(mut listing)) = listing {
+            let mut view = ctx.read_view().await.ok()?;
+            retain_own(&mut view, ctx.tenant(), &mut listing.entries)
+                .await
+                .ok()?;
+            return Some(
+                listing
+                    .entries
+                    .iter()
+                    .any(|entry| !is_in_trash(entry, &deleted_backups)),
+            );
         }
         lock(failures).insert(remote.name.clone(), Instant::now());
         None

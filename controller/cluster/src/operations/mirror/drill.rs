@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures_util::future::BoxFuture;
 use stor_api::kubernetes::{CLAIM, claim_of_copy};
 use stor_api::name;
-use stor_api::objects::{self, Drill, DrillSpec, PlanDetails, RestoreSpec};
+use stor_api::objects::{self, Drill, DrillSpec, Plan, RestoreSpec};
 use stor_catalogue::mirror::{CloneStandbys, Planner};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Rejected, snapshot};
@@ -21,7 +21,7 @@ use crate::operations::{MAX_ATTEMPTS, OperationError, Options, Result, contended
 #[derive(Debug)]
 pub enum Drilled {
     /// A dry run: what would be created.
-    Planned(PlanDetails),
+    Planned(Plan),
     /// The clones are being created.
     Cloned(Drill),
 }
@@ -115,16 +115,23 @@ async fn draft(view: &mut ReadView, key: &str, suffix: &str) -> Result<(CloneSta
         let properties = claim_of_copy(&volume.properties, suffix);
         name::check_properties(&properties).map_err(OperationError::invalid)?;
         if properties.contains_key(CLAIM) {
-            let mut claimed = objects::Mirror::default();
-            (claimed.name, claimed.properties) = (spec.name.clone(), properties.clone());
-            (claimed.size_bytes, claimed.tenant) = (source.size, source.tenant);
-            claimed.encrypted = volume.format.wrapped_key.is_some();
+            let claimed = objects::Mirror {
+                name: spec.name.clone(),
+                properties: properties.clone(),
+                size_bytes: source.size,
+                tenant: source.tenant,
+                encrypted: volume.format.wrapped_key.is_some(),
+                ..objects::Mirror::default()
+            };
             drill.manifests.push_str(&claimed.manifests());
         }
         warnings.add(member.name, planner.unapplied(view.rows(), mirror, volume).await?);
         drill.data_time.clone_from(&point.record.description.created);
         drill.volumes.push(spec.name);
-        command.clones.push((clone, properties));
+        let inherited = clone.new.properties.clone();
+        command
+            .clones
+            .push((clone, inherited.into_iter().chain(properties).collect()));
     }
     drill.warnings = warnings.into_lines();
     Ok((command, drill))

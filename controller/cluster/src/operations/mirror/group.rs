@@ -85,8 +85,10 @@ pub(crate) fn create_member<'a>(
             ));
         };
         let template = group.template.clone().unwrap_or_default();
-        let mut spec = MirrorSpec::default();
-        spec.source.clone_from(&record.description.backup.volume);
+        let mut spec = MirrorSpec {
+            source: record.description.backup.volume.clone(),
+            ..MirrorSpec::default()
+        };
         spec.name = if name == id.to_string() {
             spec.source.clone()
         } else {

@@ -15,7 +15,7 @@ use stor_backup::{Query, Record};
 use stor_catalogue::mirror::{self, Configuration, CreateMirror, Planner};
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::volume::{self, NewVolume, Volume};
-use stor_catalogue::{Action, cluster, tenant};
+use stor_catalogue::{Action, cluster};
 use stor_decisions::status;
 use stor_replication::ids::VolumeId;
 
@@ -112,7 +112,7 @@ async fn find_source(ctx: &Context, spec: &MirrorSpec) -> Result<Record> {
             after,
             limit: MAX_PAGE,
         };
-        let listing = backup::list(ctx, &spec.remote, query).await?;
+        let listing = backup::list(ctx, &spec.remote, query, backup::Shelf::Kept).await?;
         next = listing.next;
         // A volume that was created again replaces its namesake in the same cluster.
         for record in listing.entries.into_iter().flat_map(|entry| entry.record) {
@@ -171,7 +171,7 @@ async fn create_from(ctx: &Context, spec: &MirrorSpec, record: &Record, options:
     let source = &record.description;
     // Without its tenant, the promoted volume would be hidden from its workload.
     if let Some(owner) = &source.backup.tenant
-        && tenant::tenant(ctx.read_view().await?.rows(), owner)
+        && super::backup_owners::tenant_for(&mut ctx.read_view().await?, &spec.remote, source)
             .await?
             .is_none()
     {
@@ -179,14 +179,23 @@ async fn create_from(ctx: &Context, spec: &MirrorSpec, record: &Record, options:
             format!("volume {} belongs to tenant {owner}", spec.source),
             "This cluster has no such tenant.",
             format!(
-                "run `storctl tenant create {owner}` and `storctl remote grant {} {owner}`",
+                "run `storctl tenant create {owner}` and `storctl remote hand-over {} {owner}`",
                 spec.remote
             ),
         ));
     }
     // A standby has the ID of its primary, so the cluster cannot have two copies.
     let copy = volume::volume(ctx.read_view().await?.rows(), VolumeId(source.volume_id)).await?;
-    if let Some(Volume { name, .. }) = copy.filter(|one| one.trash.is_some()) {
+    if let Some(item) = copy.as_ref().and_then(|one| one.expendable) {
+        if options.dry_run {
+            let step = format!(
+                "purge the deleted copy of {}, and create standby {}",
+                spec.source, spec.name
+            );
+            return Ok(Done::Planned(super::plan(vec![step])));
+        }
+        super::expendable::purge(ctx, &[item], "it becomes a standby again").await?;
+    } else if let Some(Volume { name, .. }) = copy.filter(|one| one.trash.is_some()) {
         return Err(conflict(
             format!("the trash has this cluster's copy of {}", spec.source),
             "",
@@ -206,6 +215,8 @@ async fn create_from(ctx: &Context, spec: &MirrorSpec, record: &Record, options:
         Action::CreateMirror(Box::new(CreateMirror {
             new: NewVolume {
                 id: VolumeId(source.volume_id),
+                // A standby is no copy: it takes its properties from its primary.
+                properties: BTreeMap::new(),
                 ..new
             },
             remote: spec.remote.clone(),

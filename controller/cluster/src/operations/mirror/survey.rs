@@ -5,13 +5,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use stor_backup::site::{Exchange, Membership, Site};
 use stor_catalogue::cluster_name::Clusters;
-use stor_catalogue::feature_version::{FRESH_GENERATIONS, SITES};
 use stor_catalogue::mirror::{self, Mirror, MirrorGroup};
 use stor_catalogue::remote::{self, Remote};
 use stor_catalogue::schedule::{self, Schedule};
 use stor_catalogue::snapshot::MAX_GROUP_SIZE;
 use stor_catalogue::volume::{self, Volume};
-use stor_catalogue::{Loading, cluster, last_backup, protection};
+use stor_catalogue::{Loading, last_backup, protection};
 use stor_decisions::mirror::groups::Knowledge;
 use stor_decisions::mirror::successor;
 use stor_replication::ids::VolumeId;
@@ -31,10 +30,6 @@ pub(crate) struct Local {
     pub(crate) recorded: Vec<MirrorGroup>,
     /// Each remote, with the group schedules that back up to it.
     pub(crate) remotes: Vec<(Remote, Vec<Membership>)>,
-    /// Whether groups can be recorded.
-    pub(crate) has_sites: bool,
-    /// Whether a change of role can record the generation that it has found in the remote.
-    pub(crate) has_fresh_generations: bool,
     /// Whether a name has passed to another volume, and may thus have left a standby behind.
     pub(crate) has_successions: bool,
 }
@@ -42,14 +37,11 @@ pub(crate) struct Local {
 impl Local {
     pub(crate) fn load(view: &mut ReadView) -> Loading<'_, Self> {
         Box::pin(async move {
-            let version = cluster::feature_version(view.rows()).await?;
             let mut local = Self {
                 clusters: Clusters::load(view.rows()).await?,
                 mirrors: mirror::with_volumes(view.rows()).await?,
                 recorded: mirror::groups(view.rows()).await?,
                 remotes: Vec::new(),
-                has_sites: version >= SITES,
-                has_fresh_generations: version >= FRESH_GENERATIONS,
                 has_successions: !protection::successions(view.rows()).await?.is_empty(),
             };
             let schedules = schedule::schedules(view.rows()).await?;
@@ -134,13 +126,13 @@ impl Local {
     ) -> Result<Vec<Site>> {
         let request = Exchange {
             own: self.site(&remote.spec.name, &[]),
-            is_read_only: !(publishes && self.has_sites),
+            is_read_only: !publishes,
             tests_conditions: false,
         };
         let exchange = remote_request::exchange(ctx.cluster(), &remote.spec, request);
         let sites = tokio::time::timeout(LOOK_TIMEOUT, exchange).await;
         let sites = sites.map_err(|_| remote_request::timed_out(&remote.spec, LOOK_TIMEOUT))??;
-        Ok(sites.unwrap_or_default().others)
+        Ok(sites.others)
     }
 }
 

@@ -1,8 +1,6 @@
 //! Requests for block targets. Each is checked against the nodes' reports and becomes one command, which the
 //! leader's task then carries out.
 
-pub mod input;
-
 use std::collections::BTreeSet;
 
 use stor_api::name;
@@ -17,6 +15,7 @@ use stor_decisions::target::Facts;
 use super::lookup::require_volume;
 use super::{Explanation, OperationError, Result};
 use crate::cluster::{Context, ReadView};
+use crate::target_input as input;
 
 const MAX_INITIATORS: usize = 64;
 const MAX_NODES: usize = 64;
@@ -119,8 +118,11 @@ pub async fn draft_create(ctx: &Context, request: &TargetSpec) -> Result<Action>
         initiators: [].into(),
         nodes: node_list(&request.nodes)?,
     };
-    let mut change = TargetChange::default();
-    (change.allow, change.secret) = (request.initiators.clone(), request.secret.clone());
+    let change = TargetChange {
+        allow: request.initiators.clone(),
+        secret: request.secret.clone(),
+        ..TargetChange::default()
+    };
     change_initiators(
         &mut spec,
         &change,
@@ -287,7 +289,13 @@ fn change_initiators(
         let mut related = all
             .iter()
             .filter(|one| one.spec.name == spec.name || spec.shares_secrets_with(&one.spec));
-        let known = related.find_map(|one| one.spec.initiators.get(name)?.clone());
+        let known = related.find_map(|one| {
+            one.spec
+                .initiators
+                .get(name)?
+                .clone()
+                .filter(|secret| !secret.is_withheld())
+        });
         let secret = given.clone().or(known.filter(|_| !rotate.contains(name)));
         let secret = secret.map_or_else(|| new_secret(protocol), Ok)?;
         spec.initiators

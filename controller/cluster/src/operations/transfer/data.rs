@@ -7,7 +7,6 @@ use stor_catalogue::snapshot::{self, SnapshotPhase};
 use stor_catalogue::volume::{self, Volume};
 use stor_decisions::observed::Observations;
 use stor_decisions::verdict::snapshot::readers;
-use stor_proto::Features;
 use stor_proto::satellite::{ChunkRequest, ChunkResponse};
 use tokio::sync::SemaphorePermit;
 
@@ -183,9 +182,6 @@ async fn exchange(
         |reason: &str, is_transient| NodeError::new(format!("On node {node}: {reason}."), is_transient);
     Err(match observed.node(node) {
         None => error("the node is offline", true),
-        Some(report) if !report.features.contains(Features::TRANSFERS) => {
-            error("the satellite is too old; upgrade it", false)
-        }
         Some(_) => match ctx.cluster().sessions.request(node, request).await {
             Ok(response) if response.error.is_empty() => return Ok(response),
             Ok(response) => error(&response.error, response.is_transient),

@@ -13,15 +13,13 @@ use stor_api::transfer::{
     self as api, ExportRequest, IMAGE_BYTES_PROPERTY, IMAGE_CHECKSUM_PROPERTY, ImportRequest, ImportSummary,
     TransferState, is_padded,
 };
-use stor_catalogue::feature_version::VOLUME_FORMATS;
-use stor_catalogue::outcome::{Kind, Object};
+use stor_catalogue::Action;
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{self, NewSnapshot, SnapshotPhase};
 use stor_catalogue::transfer::{self, EndTransfer, FinishImport, StartExport, StartImport, Transfer};
 use stor_catalogue::volume::{self, Volume, VolumePhase};
-use stor_catalogue::{Action, Rejected, cluster};
 use stor_decisions::observed::Observations;
-use stor_decisions::{placement, recovery, status};
-use stor_proto::Features;
+use stor_decisions::{recovery, status};
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
@@ -36,38 +34,15 @@ const TAKEOVER_SILENCE: Duration = Duration::from_secs(10);
 pub fn start_import(ctx: &Context, request: ImportRequest, options: Options) -> Running<'_> {
     Box::pin(async move {
         let id = parse_id(&request.id)?;
-        require_support(ctx, &request.volume.name).await?;
         free_name(ctx, id, &request.volume.name, options).await?;
-        let restrict = |node: &mut placement::Node, observed: &Observations| {
-            if observed
-                .node(&node.name)
-                .is_some_and(|report| !report.features.contains(Features::TRANSFERS))
-            {
-                node.excluded
-                    .get_or_insert_with(|| "its satellite is too old to import a volume".to_owned());
-            }
-        };
         let action = |new| Action::StartImport(StartImport { id, new });
-        volume_create::create_with(ctx, request.volume, &restrict, &action, options).await
+        volume_create::create_with(ctx, request.volume, &action, options).await
     })
 }
 
 fn parse_id(id: &str) -> Result<Uuid> {
     id.parse()
         .map_err(|_| OperationError::invalid("the transfer ID must be a UUID"))
-}
-
-/// Names an unfinished upgrade as the cause, before a placement fails on the old satellites.
-async fn require_support(ctx: &Context, volume: &str) -> Result<()> {
-    if cluster::feature_version(ctx.read_view().await?.rows()).await? >= VOLUME_FORMATS {
-        return Ok(());
-    }
-    let state = "cannot be imported or exported until every controller is upgraded".to_owned();
-    Err(Rejected::State {
-        object: Object::new(Kind::Volume, volume),
-        state,
-    }
-    .into())
 }
 
 /// Fails while the name is held by another import or by a volume that is being deleted. Ends an abandoned import.
@@ -113,7 +88,6 @@ async fn free_name(ctx: &Context, id: Uuid, name: &str, options: Options) -> Res
 pub fn start_export(ctx: &Context, request: ExportRequest, options: Options) -> Running<'_> {
     Box::pin(async move {
         let (id, volume) = (parse_id(&request.id)?, request.volume);
-        require_support(ctx, &volume).await?;
         let mut view = ctx.read_view().await?;
         let (is_temporary, mut steps) = (request.snapshot.is_none(), Vec::new());
         let (snapshot, name) = if let Some(name) = request.snapshot {
@@ -164,8 +138,10 @@ async fn open(ctx: &Context, id: &str) -> Result<(Transfer, ReadView)> {
 pub fn renew<'a>(ctx: &'a Context, id: &'a str) -> BoxFuture<'a, Result<api::Transfer>> {
     Box::pin(async move {
         let (transfer, mut view) = open(ctx, id).await?;
-        let mut shown = api::Transfer::default();
-        shown.id = transfer.id.to_string();
+        let mut shown = api::Transfer {
+            id: transfer.id.to_string(),
+            ..api::Transfer::default()
+        };
         let volume = volume::volume(view.rows(), transfer.volume).await?;
         let Some(volume) = volume.filter(|volume| volume.phase != VolumePhase::Deleting) else {
             (shown.state, shown.reason) = (TransferState::Failed, "the volume was deleted".to_owned());

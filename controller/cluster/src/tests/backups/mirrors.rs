@@ -169,6 +169,8 @@ async fn restored_catalogue_overwrites_no_standby() {
     // The standby was promoted and written after the catalogue was saved.
     b.write(1, 9);
     let timeline = NewTimeline {
+        holds_access: false,
+        first_number: None,
         holds_requests: true,
         id: Uuid::now_v7(),
         backup_at: String::new(),

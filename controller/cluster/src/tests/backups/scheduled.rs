@@ -2,7 +2,7 @@
 
 use stor_api::objects::ScheduleState;
 use stor_backup::job::Task::{Backup, Verify};
-use stor_catalogue::feature_version::SCHEDULE_CONTROLS;
+use stor_catalogue::feature_version::OLDEST;
 use stor_catalogue::last_backup;
 use stor_decisions::schedule::{next_run, requested_run};
 
@@ -98,6 +98,7 @@ async fn end(c: &mut Catalogue, job: &Job, succeeds: bool) {
         discard: false,
         found_damage: !succeeds,
         found_rival: false,
+        is_remote_full: false,
         higher_sequence: None,
         damaged: Vec::new(),
         cleared: Vec::new(),
@@ -314,12 +315,7 @@ async fn last(c: &mut Catalogue) -> String {
 #[tokio::test]
 async fn last_backup_has_the_newest_data_that_is_neither_deleted_nor_damaged() {
     let c = &mut with_remote(attached().await).await;
-    c.run(Action::InitCluster { id: JOB }).await.unwrap();
-    c.run(Action::RaiseFeatureVersion {
-        to: SCHEDULE_CONTROLS - 1,
-    })
-    .await
-    .unwrap();
+    c.init(JOB).await;
     for (n, name) in [(1, "a"), (2, "b"), (3, "c"), (4, "d")] {
         c.run(create_snapshots(n, name, &[1])).await.unwrap();
         row(c.run(ready(of(n, 1), 1, view())).await);
@@ -355,15 +351,13 @@ async fn last_backup_has_the_newest_data_that_is_neither_deleted_nor_damaged() {
             },
         )))
     };
+    c.run(delete("c")).await.unwrap();
+    end_ready(c, true).await;
+    // The catalogue of release 0.2.0 has only the jobs, from which its conversion derives the record.
+    execute(c, "DELETE FROM recent_backups; UPDATE cluster SET level = 11").await;
+    assert_eq!(last(c).await, "");
     for (action, succeeds, expected) in [
-        (delete("c"), true, ""),
-        (
-            Action::RaiseFeatureVersion {
-                to: SCHEDULE_CONTROLS,
-            },
-            true,
-            "b",
-        ),
+        (Action::RaiseFeatureVersion { to: OLDEST }, true, "b"),
         (verify(), false, "a"),
         (verify(), true, "b"),
         (delete("b"), false, "a"),
@@ -406,18 +400,8 @@ async fn scheduled_backups_record_only_failures() {
 
 #[tokio::test]
 async fn engine_for_a_snapshot_records_only_an_unclean_end() {
-    for (version, clean, expected) in [
-        (
-            SCHEDULE_CONTROLS - 1,
-            true,
-            "healing-started snapshot-ready healing-ended",
-        ),
-        (SCHEDULE_CONTROLS, true, "snapshot-ready"),
-        (SCHEDULE_CONTROLS, false, "snapshot-ready healing-ended"),
-    ] {
+    for (clean, expected) in [(true, "snapshot-ready"), (false, "snapshot-ready healing-ended")] {
         let c = &mut with_volume().await;
-        c.run(Action::InitCluster { id: JOB }).await.unwrap();
-        c.run(Action::RaiseFeatureVersion { to: version }).await.unwrap();
         take_events(c).await;
         let start = |epoch| {
             Action::Attach(Attach {
@@ -442,32 +426,5 @@ async fn engine_for_a_snapshot_records_only_an_unclean_end() {
         let epoch = c.volume("v1").await.row.view.epoch;
         c.run(start(epoch.0)).await.unwrap();
         assert_eq!(take_events(c).await, ["healing-started"]);
-    }
-}
-
-#[tokio::test]
-async fn job_leaves_a_satellite_that_would_bypass_the_proxy() {
-    let (c, dispatcher) = (&mut queued_backup().await, &mut Dispatcher::default());
-    let now = Instant::now();
-    // A node with `SITES` would be preferred from the start.
-    let newer = Features::SUPPORTED.without(Features::SITES);
-    let nodes = [("s1", Features::BACKUPS), ("s2", newer)].map(|(node, features)| {
-        (
-            node.to_owned(),
-            Arc::new(NodeReport {
-                features,
-                ..NodeReport::new(Status::default(), now, String::new())
-            }),
-        )
-    });
-    let observed = Observations::new(nodes.into(), now).with_leader_uptime(Duration::ZERO);
-    for node in [Some("s1"), None, Some("s2")] {
-        pass(c, dispatcher, &observed).await;
-        assert_eq!(job(c, JOB).await.node.as_deref(), node);
-        execute(
-            c,
-            "UPDATE remotes SET spec = json_set(spec, '$.settings.proxy', 'http://proxy.invalid')",
-        )
-        .await;
     }
 }

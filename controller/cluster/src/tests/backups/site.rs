@@ -25,12 +25,7 @@ impl Site {
     /// A cluster with `volumes` primaries in a group schedule, or with their standbys.
     pub(super) async fn new(volumes: u128, is_primary: bool) -> Self {
         let (mut c, cluster) = (cluster().await, Uuid::now_v7());
-        c.run(Action::InitCluster { id: cluster }).await.unwrap();
-        c.run(Action::RaiseFeatureVersion {
-            to: stor_catalogue::feature_version::NEWEST,
-        })
-        .await
-        .unwrap();
+        c.init(cluster).await;
         let mut c = with_remote(c).await;
         for n in 1..=volumes {
             let standby = CreateMirror {
@@ -237,7 +232,6 @@ impl Site {
         });
         let setting = Setting {
             clusters: &stor_catalogue::cluster_name::Clusters::unnamed(self.cluster),
-            has_sites: true,
             groups: &[],
         };
         for step in decide(&all.collect(), setting) {
@@ -347,6 +341,7 @@ impl Site {
                 discard: false,
                 found_damage: false,
                 found_rival,
+                is_remote_full: false,
                 higher_sequence,
                 damaged: Vec::new(),
                 cleared: Vec::new(),

@@ -49,7 +49,6 @@ impl Cluster {
                     free: capacity * GIB,
                 },
             }],
-            lacks_checksums: false,
         };
         let volume = |n: usize| {
             let mut volume = crate::samples::volume();

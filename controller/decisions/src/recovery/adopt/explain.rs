@@ -33,6 +33,13 @@ pub(super) fn steps(
         )),
     }
     for one in candidates {
+        let (replica, node) = (one.found.replica, one.found.node);
+        if adoption.replicas.iter().all(|adopted| adopted.replica != replica) {
+            steps.push(format!(
+                "leave out replica {replica} on {node}, which a rollback has overwritten"
+            ));
+            continue;
+        }
         let set = match one.stored.in_sync.as_slice() {
             [] => "not in any in-sync set".to_owned(),
             ids => format!("in-sync set {}", numbers(ids)),
@@ -131,7 +138,10 @@ pub(super) fn risks(
         .any(|candidates| {
             let (one, other) = (candidates.view(), best.view());
             let is_later = one.config > other.config || one.epoch > other.epoch;
-            (is_later && one.config != other.config) || candidates.lineage() != best.lineage()
+            // The trash keeps what a rollback has overwritten, under the lineage and the epoch from before it.
+            let is_overwritten = one.epoch < other.epoch;
+            (is_later && one.config != other.config)
+                || (candidates.lineage() != best.lineage() && !is_overwritten)
         });
     if conflicting {
         risks.push(

@@ -40,7 +40,7 @@ fn shown(pool: Pool, node: &str, disk: &Disk) -> (bool, String) {
         pools: &[pool],
         observed: &Cluster::new().observations(),
     };
-    let disk = owners.disk(node, disk).disk;
+    let disk = owners.disk(node, disk);
     (disk.wipeable, disk.in_use)
 }
 

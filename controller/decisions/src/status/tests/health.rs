@@ -281,6 +281,7 @@ fn tombstones_are_reported_until_removed() {
         allocated: None,
         deleted: "then".into(),
         held: false,
+        is_expendable: false,
     };
     let mut cluster = Cluster::new();
     let actual = status::tombstone(&tombstone_on("s1", 0), &cluster.observations());

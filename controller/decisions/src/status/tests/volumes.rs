@@ -238,11 +238,11 @@ fn possibly_stale_volume_reason_omits_the_pending_attach() {
 fn device_use_is_listed_for_current_attachments_on_online_nodes() {
     use stor_proto::satellite::DeviceUse;
     let uses = |volume: &Volume, observed: Observations| {
-        let details = status::volume_details(volume, &observed);
+        let details = status::volume(volume, &observed);
         format!("{}/{}", details.open_on.join(","), details.idle_on.join(","))
     };
     let (mut volume, mut cluster) = (volume(), Cluster::new());
-    let json = serde_json::to_value(status::volume_details(&volume, &cluster.observations())).unwrap();
+    let json = serde_json::to_value(status::volume(&volume, &cluster.observations())).unwrap();
     assert!(
         ["open_on", "idle_on", "retired"]
             .iter()
@@ -284,5 +284,5 @@ fn device_use_is_listed_for_current_attachments_on_online_nodes() {
     );
 
     volume.deletion_deferred = true;
-    assert!(status::volume_details(&volume, &cluster.observations()).retired);
+    assert!(status::volume(&volume, &cluster.observations()).retired);
 }

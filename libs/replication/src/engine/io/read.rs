@@ -114,7 +114,8 @@ impl<P: Payload> Engine<P> {
         let excluded = if is_read { 0 } else { self.disconnected_mask() };
         let step = self.weigh(&mut search, range, answer, excluded);
         let part = search.part(range);
-        let is_doubtful = is_read && matches!(&step, Step::Take(answer, _) if answer.is_unverified());
+        let is_doubtful = is_read
+            && matches!(&step, Step::Take(answer, _) | Step::Disputed(answer) if answer.is_unverified());
         if is_doubtful && self.begin_recheck(now, (part, range), out) {
             return self.restart_read(now, io, out);
         }
@@ -129,6 +130,7 @@ impl<P: Payload> Engine<P> {
             }
             Step::Wait => state.issued = false,
             Step::Narrowed => self.issue_read(now, io, out),
+            Step::Disputed(_) => self.finish(now, io, Err(IoError::Media), out),
             Step::Take(answer, _) if !is_read => self.merge_and_write(now, io, &answer.data, out),
             Step::Take(answer, wrong) => {
                 self.lost.remove(part);

@@ -318,7 +318,7 @@ impl<P: Payload> Engine<P> {
             && self.peers_beside(replica).all(is_healthy)
             && self.confirm_healthy_disk(now, |other, _| other != replica, out)
         {
-            // Controllers, satellites and engines of earlier releases reject a row with an unknown reason.
+            // Controllers, satellites and engines of the previous release reject a row with an unknown reason.
             self.propose_removal(now, vec![(replica, EjectReason::TimedOut)], true, out);
         }
     }

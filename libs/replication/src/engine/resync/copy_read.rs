@@ -53,10 +53,10 @@ impl<P: Payload> Engine<P> {
             }
             Step::Wait => job.source = None,
             Step::Narrowed => self.copy_locked(now, id, out),
-            Step::Take(answer, _) if reason == Reason::Recheck => {
+            Step::Take(answer, _) | Step::Disputed(answer) if reason == Reason::Recheck => {
                 self.ask_recheck_target(now, id, Some(answer), out);
             }
-            Step::Take(answer, _) => {
+            Step::Take(answer, _) | Step::Disputed(answer) => {
                 job.source = Some(answer.replica);
                 // Unverified data replaces only what is known to be bad.
                 if let Reason::ReadRepair(target) = reason

@@ -88,7 +88,7 @@ impl Metadata {
         let mut maps = Maps::new(dirty, out_of_sync, file.seqs);
         if let Some((mut table, corrupt)) = table.transpose()? {
             //= docs/dev/replication.md#K3
-            if !mutation!(DirtyStaysConfirmed) {
+            if !superblock.is_sealed && !mutation!(DirtyStaysConfirmed) {
                 table.unconfirmed.or(&maps.dirty);
             }
             if log.is_damaged && !mutation!(DamagedLogTrusted) {

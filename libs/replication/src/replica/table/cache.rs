@@ -48,7 +48,8 @@ impl CacheBudget {
         })
     }
 
-    /// Sets whether entries may become pending (K9). Their log is a format that older satellites refuse.
+    /// Sets whether entries may become pending (K9). Otherwise each write reads its page, as it does when the
+    /// pending entries have reached their limit.
     pub fn allow_log(&self, is_allowed: bool) {
         self.is_log_allowed.store(is_allowed, Relaxed);
     }

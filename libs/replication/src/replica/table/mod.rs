@@ -106,6 +106,12 @@ impl Table {
         self.reads.is_empty() && self.storing.is_empty() && !self.log.is_storing()
     }
 
+    /// Returns whether every entry is durable, in its page or in the log.
+    pub(super) fn is_stored(&self) -> bool {
+        let is_logged = self.pending.unlogged() == 0 && !self.log.is_blocked();
+        self.is_idle() && self.round.is_none() && self.modified.is_empty() && is_logged
+    }
+
     /// Returns the entries for `range`, whose pages are loaded.
     pub(super) fn entries(&self, range: ByteRange) -> impl Iterator<Item = u32> {
         slots(range).flat_map(|(index, slots)| self.entries_of(index, slots))

@@ -1,5 +1,7 @@
 //! The checks and the wipe that precede the first use of a disk, in a new pool or in one that is extended.
 
+use std::fs::File;
+
 use super::destroy::DiskOps;
 use super::layout;
 use super::report;
@@ -18,8 +20,14 @@ pub(super) fn prepare(
 ) -> Result<Vec<String>, ThinError> {
     let selected: Vec<_> = devices.iter().map(|device| device.path.as_str()).collect();
     let all = (disks.scan)(&selected)?;
-    // A physical volume that is in no group holds no data. An earlier attempt may have left it behind.
     let mut unassigned = report::disks(&store.lvm)?;
+    let members = unassigned.iter().filter(|disk| disk.group == store.group);
+    ensure_one_sector_size(
+        members
+            .map(|disk| disk.path.as_str())
+            .chain(selected.iter().copied()),
+    )?;
+    // A physical volume that is in no group holds no data. An earlier attempt may have left it behind.
     unassigned.retain(|disk| disk.group.is_empty());
     let is_unassigned = |path: &str| unassigned.iter().any(|disk| is_same_device(&disk.path, path));
     // Check all disks before modifying any. From here on, they go by the kernel's names, because a wipe removes
@@ -49,6 +57,27 @@ pub(super) fn prepare(
         .chain([store.group.clone()])
         .chain(paths)
         .collect())
+}
+
+/// LVM refuses a group whose disks differ in their sector size, but only after they have been wiped.
+fn ensure_one_sector_size<'a>(paths: impl Iterator<Item = &'a str>) -> Result<(), ThinError> {
+    // A disk that cannot be opened is reported by the later checks.
+    let size_of = |path| Some((path, rustix::fs::ioctl_blksszget(File::open(path).ok()?).ok()?));
+    let mut sizes = paths.filter_map(size_of);
+    let Some((first, expected)) = sizes.next() else {
+        return Ok(());
+    };
+    sizes
+        .find(|(_, size)| *size != expected)
+        .map_or(Ok(()), |(path, size)| {
+            let reason = format!(
+                "has sectors of {size} bytes, and LVM cannot combine it with {first}, which has {expected}"
+            );
+            Err(ThinError::Disk {
+                path: path.to_owned(),
+                reason,
+            })
+        })
 }
 
 fn wipe(disk: &Disk, reason: &str, disks: DiskOps<'_>) -> Result<(), ThinError> {

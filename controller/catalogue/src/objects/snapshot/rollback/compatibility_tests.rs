@@ -4,11 +4,12 @@ use serde_json::Value;
 
 use super::PreviousState;
 
-const RELEASED: [&str; 4] = [
+const RELEASED: [&str; 5] = [
     include_str!("../../../../../../tests/fixtures/0.1.0/messages/former.jsonl"),
     include_str!("../../../../../../tests/fixtures/0.2.0/messages/former.jsonl"),
     include_str!("../../../../../../tests/fixtures/0.3.0/messages/former.jsonl"),
     include_str!("../../../../../../tests/fixtures/0.4.0/messages/former.jsonl"),
+    include_str!("../../../../../../tests/fixtures/0.5.0/messages/former.jsonl"),
 ];
 
 #[test]

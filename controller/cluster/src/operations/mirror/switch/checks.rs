@@ -150,7 +150,7 @@ impl Draft<'_> {
     fn check_history(&mut self, mut entry: Entry, records: &[Record]) {
         let (clusters, name) = (&self.local.clusters, &entry.volume.name);
         let own = entry.mirror.own_tip(clusters.own);
-        if self.local.has_fresh_generations && matches!(self.switch, Switch::Force | Switch::Rejoin) {
+        if matches!(self.switch, Switch::Force | Switch::Rejoin) {
             entry.argument.generation = Some(findings(&entry.mirror, Ok(records), clusters).generation);
         }
         let (obstacle, remedy) = match self.switch {
@@ -176,8 +176,8 @@ impl Draft<'_> {
                 (None, "")
             }
             Switch::Rejoin if !entry.is_due || !entry.mirror.has_newest_data() => {
-                let has_conflict = findings(&entry.mirror, Ok(records), clusters).conflict.is_some();
-                entry.argument.has_conflict = has_conflict && self.local.has_sites;
+                entry.argument.has_conflict =
+                    findings(&entry.mirror, Ok(records), clusters).conflict.is_some();
                 entry.is_due |= entry.argument.has_conflict;
                 (None, "")
             }
@@ -247,6 +247,7 @@ impl Draft<'_> {
             {
                 let text = "no other cluster reports a standby; a former primary must rejoin before it can take over";
                 self.warnings.add(name, [text.to_owned()]);
+                self.without_standby.push((*name).to_owned());
             }
             obstacles.extend(
                 volumes

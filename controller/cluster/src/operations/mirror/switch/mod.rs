@@ -6,11 +6,13 @@ mod checks;
 use std::collections::BTreeSet;
 
 use futures_util::future::{BoxFuture, join_all};
-use stor_api::objects::{MirrorSwitch, PlanDetails};
+use stor_api::objects::ConsequenceKind;
+use stor_api::objects::{MirrorSwitch, Plan};
 use stor_backup::lineage;
 use stor_catalogue::mirror::{Mirror, MirrorGroup, Planner, Switch, SwitchMirrors, SwitchedVolume};
 use stor_catalogue::volume::Volume;
 use stor_catalogue::{Action, Outcome, Rejected, snapshot};
+use stor_decisions::protection::volumes as volumes_named;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -31,7 +33,7 @@ const REJOIN_REMEDY: &str = "promote the standby in the other cluster first, and
 #[derive(Debug)]
 pub enum Switched {
     /// A dry run: what would change.
-    Planned(PlanDetails),
+    Planned(Plan),
     /// The names of the selected volumes in order, and the warnings.
     Volumes(Vec<String>, Vec<String>),
 }
@@ -58,9 +60,8 @@ pub fn switch<'a>(
                 .map(|one| describe(switch, &one.mirror, &one.volume.name))
                 .collect();
             // A promotion takes the group over with the members that it has acted on.
-            let takes_groups = draft.local.has_sites && switch.is_promotion();
             let changed = draft.groups.into_iter();
-            let changed = changed.filter(|one| takes_groups && !draft.local.recorded.contains(one));
+            let changed = changed.filter(|one| switch.is_promotion() && !draft.local.recorded.contains(one));
             let mut actions: Vec<_> = changed
                 .map(|group| Action::SetMirrorGroup(Box::new(group)))
                 .collect();
@@ -71,6 +72,14 @@ pub fn switch<'a>(
             if options.dry_run {
                 let mut plan = plan(steps);
                 plan.notes = warnings;
+                if !draft.without_standby.is_empty() {
+                    let names = volumes_named(&draft.without_standby);
+                    let message = format!(
+                        "No other cluster reports a standby of {names}, so none may be able to serve it."
+                    );
+                    plan.consequences
+                        .push(ConsequenceKind::InterruptsIo.because(message));
+                }
                 consequences::add(ctx, &mut ctx.read_view().await?, actions, &mut plan).await?;
                 return Ok(Switched::Planned(plan));
             }
@@ -112,6 +121,8 @@ struct Draft<'a> {
     /// Why the command cannot act on all that it names.
     exceptions: Vec<OperationError>,
     warnings: Warnings,
+    /// The primaries that are demoted although no cluster reports a standby.
+    without_standby: Vec<String>,
 }
 
 impl<'a> Draft<'a> {
@@ -134,6 +145,7 @@ impl<'a> Draft<'a> {
             entries: Vec::new(),
             exceptions: Vec::new(),
             warnings: Warnings::default(),
+            without_standby: Vec::new(),
         })
     }
 
