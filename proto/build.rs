@@ -14,6 +14,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(files, ["."])?;
     tonic_prost_build::configure()
         .skip_debug([".stor.satellite.v1.Initiator"])
+        // The leader passes these on without a copy.
+        .bytes(".stor.satellite.v1.ChunkRequest.data")
+        .bytes(".stor.satellite.v1.ChunkResponse.data")
         .compile_fds(descriptors)?;
     Ok(())
 }

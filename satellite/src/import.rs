@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use stor_api::transfer::{BLOCK_BYTES, ContentChecksum, MAX_CHUNK_BYTES};
 use stor_backup::Sink as _;
+use stor_device::Buf;
 use stor_host::lock;
 use stor_replication::range::ByteRange;
 use stor_satellite_storage::pool::backing::Key;
@@ -185,6 +186,7 @@ impl Target {
             .replica
             .store
             .staged_extents(self.replica.key, data.content());
+        let mut buf = Buf::new(MAX_CHUNK_BYTES);
         while next < size {
             let stride = ByteRange::new(next, STRIDE.min(size - next));
             for extent in extents(stride) {
@@ -195,11 +197,10 @@ impl Target {
                         return Err("the import was cancelled".to_owned());
                     }
                     let window = ByteRange::new(next, (end - next).min(MAX_CHUNK_BYTES as u64));
-                    let read = data.content().read(window);
-                    checksum.update(
-                        next,
-                        &read.map_err(|error| format!("cannot read the replica: {error}"))?,
-                    );
+                    buf.set_len(usize::try_from(window.len).unwrap_or(MAX_CHUNK_BYTES));
+                    let read = data.content().read_exact_at(&mut buf, next);
+                    read.map_err(|error| format!("cannot read the replica: {error}"))?;
+                    checksum.update(next, &buf);
                     next = window.end();
                     self.progress.store(next, Ordering::Relaxed);
                 }
@@ -241,6 +242,7 @@ mod tests {
                 lineage: Lineage(Uuid::nil()),
                 action: ReplicaAction::Create { in_sync: true },
                 source: None,
+                relative: None,
                 awaits_data: true,
                 format: None,
                 checksums: Some(true),

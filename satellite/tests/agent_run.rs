@@ -150,6 +150,7 @@ impl World {
             create: true,
             in_sync: true,
             delete: false,
+            relative: None,
             source: None,
             awaits_data: false,
             format: None,

@@ -18,3 +18,5 @@ pub const OLDEST: u32 = 25;
 pub const DEFAULT_TRASH: u32 = 26;
 /// Tenants have IDs, revocations outlast a restore, and a token can have the role `join`.
 pub const GRANTED_ACCESS: u32 = 26;
+/// The checks of snapshots follow the scrub of their volume.
+pub const ORDERED_SCRUBS: u32 = 26;

@@ -43,6 +43,7 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         has_import: false,
         rolling_back: false,
         rollback_source: None,
+        family: Uuid::nil(),
         overwritten: Vec::new(),
         expendable: None,
         properties: BTreeMap::new(),

@@ -100,15 +100,26 @@ impl<'a> Input<'a> {
         )
     }
 
-    /// Applies the filter `props`, and then `offset` and `limit`. A limit of 0 means none.
+    /// The parameters `offset` and `limit`. A limit of 0 means none.
+    fn page(&self) -> (usize, usize) {
+        let number = |key| self.values(key).next().and_then(|text| text.parse().ok());
+        (
+            number("offset").unwrap_or(0),
+            number("limit").filter(|limit| *limit > 0).unwrap_or(usize::MAX),
+        )
+    }
+
+    /// The number of items beyond which [`Self::select`] uses none.
+    pub(crate) fn needed(&self) -> usize {
+        let (offset, limit) = self.page();
+        self.values("props")
+            .next()
+            .map_or(offset.saturating_add(limit), |_| usize::MAX)
+    }
+
+    /// Applies the filter `props`, and then `offset` and `limit`.
     pub(crate) fn select(&self, items: impl Iterator<Item = Value>) -> impl Iterator<Item = Value> {
-        let number = |key| {
-            self.values(key)
-                .next()
-                .and_then(|text| text.parse().ok())
-                .unwrap_or(0)
-        };
-        let limit = Some(number("limit")).filter(|limit| *limit > 0);
+        let (offset, limit) = self.page();
         let has_properties = |item: &Value| {
             self.values("props").all(|wanted| {
                 let (key, value) = wanted
@@ -118,10 +129,7 @@ impl<'a> Input<'a> {
                 found.is_some_and(|found| value.is_none_or(|value| found == value))
             })
         };
-        items
-            .filter(has_properties)
-            .skip(number("offset"))
-            .take(limit.unwrap_or(usize::MAX))
+        items.filter(has_properties).skip(offset).take(limit)
     }
 }
 
@@ -130,8 +138,12 @@ impl<'a> Input<'a> {
 pub(crate) struct Names(Vec<String>);
 
 impl Names {
+    pub(crate) fn is_any(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(crate) fn matches(&self, name: &str) -> bool {
-        self.0.is_empty() || self.0.iter().any(|wanted| wanted == name)
+        self.is_any() || self.0.iter().any(|wanted| wanted == name)
     }
 
     /// The name, if there is exactly one and it is valid.

@@ -146,16 +146,26 @@ impl Api {
 
     /// Like [`Self::list`], but converts each page before it reads the next.
     pub async fn list_as<T: DeserializeOwned, U: From<T>>(&self, path: &str) -> Result<Vec<U>> {
+        self.list_first::<T, U>(path, usize::MAX).await
+    }
+
+    /// Like [`Self::list_as`], but stops when it has `count` entries.
+    pub async fn list_first<T: DeserializeOwned, U: From<T>>(
+        &self,
+        path: &str,
+        count: usize,
+    ) -> Result<Vec<U>> {
+        let limit = count.clamp(1, 1000);
         let separator = if path.contains('?') { '&' } else { '?' };
         let (mut items, mut after) = (Vec::new(), String::new());
         for _ in 0..MAX_PAGES {
             let page: Page<T> = self
-                .get(&format!("{path}{separator}limit=1000&after={after}"))
+                .get(&format!("{path}{separator}limit={limit}&after={after}"))
                 .await?;
             items.extend(page.items.into_iter().map(U::from));
             match page.next {
-                Some(next) => after = encode(&next),
-                None => return Ok(items),
+                Some(next) if items.len() < count => after = encode(&next),
+                _ => return Ok(items),
             }
         }
         Err(problem(

@@ -5,7 +5,8 @@
 //! needed belongs to a manifest that the collection finds.
 //!
 //! That argument needs complete listings, and servers do list an unreadable directory as empty. A collection
-//! therefore reads the volume's records first, and deletes no pack unless it has read the manifest of each.
+//! therefore reads the volume's records first, and deletes no pack unless it has read the manifest of each, or
+//! has its packs from the [inventory](crate::inventory).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,16 +16,15 @@ use uuid::Uuid;
 use crate::error::{Error, ErrorKind, Result, best_effort, unless_damaged};
 use crate::format::names::{ManifestName, PackId, Role};
 use crate::format::records;
+use crate::history::{Records, named_records};
 use crate::index;
-use crate::record::{BackupName, Record};
+use crate::inventory::Inventory;
+use crate::record::BackupName;
 use crate::volume::{DAMAGE, PACKS, Volume};
 
 const CONCURRENT_DELETIONS: usize = 16;
 /// Limits how often the manifests are listed while other operations change them.
 const MAX_LISTINGS: usize = 16;
-
-/// The result of [`Volume::records`].
-type Records = [(BackupName, Result<Option<Record>>)];
 
 pub(crate) async fn delete(volume: &Volume, backups: &[(BackupName, Uuid)]) -> Result<()> {
     let Some((first, _)) = backups.first() else {
@@ -116,9 +116,9 @@ pub(crate) async fn collect(volume: &Volume, name: &str) -> Result<()> {
     let repairs = volume.repairs().await?;
     let markers = volume.damage().await?;
     garbage.extend(&markers);
-    let known = volume.records(name).await?;
+    let (known, inventory) = named_records(volume, name).await?;
     let examine = async {
-        let live = retain_unreferenced(volume, &known, &mut garbage).await?;
+        let live = retain_unreferenced(volume, &known, &inventory, &mut garbage).await?;
         require_manifests(volume, &known, &live).await.map(|()| live)
     };
     let live: BTreeSet<BackupName> = match examine.await {
@@ -151,6 +151,7 @@ pub(crate) async fn collect(volume: &Volume, name: &str) -> Result<()> {
         "update the index",
         index::update(&volume.store, volume.id, Vec::new(), stale).await,
     );
+    best_effort("update the inventory", inventory.store(volume).await);
     Ok(())
 }
 
@@ -194,6 +195,7 @@ async fn delete_all(volume: &Volume, keys: Vec<String>) -> Result<()> {
 async fn retain_unreferenced(
     volume: &Volume,
     known: &Records,
+    inventory: &Inventory,
     packs: &mut BTreeSet<PackId>,
 ) -> Result<BTreeMap<ManifestName, BackupName>> {
     // A server may report the records in an unreadable directory as absent. A readable one rules that out.
@@ -202,7 +204,10 @@ async fn retain_unreferenced(
             .iter()
             .any(|(backup, record)| backup.volume == name && matches!(record, Ok(Some(_))))
     };
-    let (mut read, mut previous) = (BTreeMap::new(), None);
+    let (mut read, mut previous) = (inventory.manifests(), None);
+    for pack in inventory.needed_packs() {
+        packs.remove(&pack);
+    }
     for _ in 0..MAX_LISTINGS {
         let listed = volume.manifests().await?;
         // A listing is not atomic, and can miss both a manifest and its successor. Two equal listings cannot.

@@ -10,6 +10,7 @@ use crate::format::manifest::PageRef;
 use crate::format::names::PackId;
 use crate::format::page::Chunk;
 use crate::format::{BlobId, records};
+use crate::inventory::Inventory;
 use crate::record::Record;
 use crate::volume::Volume;
 
@@ -29,19 +30,27 @@ pub(crate) struct Packs<'a> {
     volume: &'a Volume,
     listed: Vec<(PackId, u64)>,
     marked: BTreeSet<PackId>,
+    pub(crate) inventory: Inventory,
+    /// The entries of the inventory that need a marked or unlisted pack.
+    suspects: BTreeSet<u64>,
     /// Whether each page is intact, with its chunks. The same chunks may be in other packs under other copies.
     pages: BTreeMap<(BlobId, [PackId; 2]), bool>,
     chunks: BTreeMap<(BlobId, PackId), bool>,
 }
 
 impl<'a> Packs<'a> {
-    pub(crate) async fn list(volume: &'a Volume) -> Result<Self> {
+    pub(crate) async fn list(volume: &'a Volume, inventory: Inventory) -> Result<Self> {
         let mut marked = volume.damage().await?;
         // A read-only repository has refused these marks.
         marked.extend(volume.progress().damaged_packs().iter());
+        let listed = volume.packs().await?;
         Ok(Self {
             volume,
-            listed: volume.packs().await?,
+            suspects: inventory.users_of(|pack, size| {
+                marked.contains(&pack) || listed.binary_search(&(pack, size)).is_err()
+            }),
+            inventory,
+            listed,
             marked,
             pages: BTreeMap::new(),
             chunks: BTreeMap::new(),
@@ -49,10 +58,20 @@ impl<'a> Packs<'a> {
     }
 
     pub(crate) async fn condition(&mut self, record: &Record) -> Result<Condition> {
+        let backup = &record.description.backup;
+        if self
+            .inventory
+            .number(backup)
+            .is_some_and(|number| !self.suspects.contains(&number))
+        {
+            return Ok(Condition::Unsuspected);
+        }
         let read = self.volume.read_manifest(records::manifest_of(record)?).await;
         let Some(manifest) = unless_damaged(read)?.flatten() else {
+            self.inventory.forget(backup);
             return Ok(Condition::Damaged);
         };
+        self.inventory.learn(record, &manifest);
         self.marked
             .extend(self.volume.missing_packs(&manifest, &self.listed).await?);
         let mut starts = BTreeSet::new();

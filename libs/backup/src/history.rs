@@ -5,18 +5,19 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::error::{Result, unless_damaged};
+use crate::error::{ErrorKind, Result, unless_damaged};
 use crate::format::names::{ManifestName, Role};
 use crate::format::records;
 use crate::index;
+use crate::inventory::Inventory;
 use crate::record::{BackupName, Record};
-use crate::volume::{CONCURRENT_READS, Volume};
+use crate::store::Stamp;
+use crate::volume::{CONCURRENT_READS, Volume, stamped_records};
 
 const MAX_BRANCHES: usize = 8;
 /// Applies to the newest records of a branch, to those of groups, and to the first ones of further schedules.
@@ -45,9 +46,60 @@ pub struct History {
 /// What is known about a volume's backups without reading a record.
 struct Survey {
     manifests: Vec<ManifestName>,
-    /// The records under the volume's known names, with their modification times if they were listed.
-    records: BTreeMap<BackupName, Option<SystemTime>>,
+    /// The records under the volume's known names, with their stamps if they were listed.
+    records: BTreeMap<BackupName, Option<Stamp>>,
     indexed: Vec<BackupName>,
+}
+
+/// Returns the records that are listed under `name` or under a name in the index, and those that the index names.
+async fn list(volume: &Volume, name: &str) -> Result<(BTreeMap<BackupName, Stamp>, Vec<BackupName>)> {
+    let indexed = index::entries(&volume.store, volume.id, records::DIRECTORY, records::parse_key).await?;
+    let names: BTreeSet<&str> = indexed
+        .iter()
+        .map(|backup| backup.volume.as_str())
+        .chain([name])
+        .collect();
+    let mut listed = BTreeMap::new();
+    for name in names {
+        listed.extend(stamped_records(&volume.store, name).await?);
+    }
+    Ok((listed, indexed))
+}
+
+/// Records by their names. One that is absent is `None`, and one that is damaged is an error.
+pub(crate) type Records = Vec<(BackupName, Result<Option<Record>>)>;
+
+/// Reads the records that `inventory` does not have.
+async fn read(volume: &Volume, names: BTreeSet<BackupName>, inventory: &Inventory) -> Result<Records> {
+    let reads = stream::iter(names).map(|backup| async move {
+        let read = match inventory.record(&backup) {
+            Some(record) => Ok(Some(record)),
+            None => volume.record(&backup).await,
+        };
+        match read {
+            Err(error) if error.kind() != ErrorKind::Damaged => Err(error),
+            read => Ok((backup, read)),
+        }
+    });
+    reads.buffered(CONCURRENT_READS).try_collect().await
+}
+
+/// Returns the records that the index names, and those that are listed under the volume name `name`. One of another
+/// volume counts as absent.
+pub(crate) async fn named_records(volume: &Volume, name: &str) -> Result<(Records, Inventory)> {
+    let (listed, indexed) = list(volume, name).await?;
+    let names = listed
+        .keys()
+        .filter(|backup| backup.volume == name)
+        .cloned()
+        .chain(indexed)
+        .collect();
+    let inventory = Inventory::load(volume, listed).await?;
+    let mut found = read(volume, names, &inventory).await?;
+    for record in found.iter_mut().flat_map(|(_, record)| record) {
+        record.take_if(|record| record.description.volume_id != volume.id);
+    }
+    Ok((found, inventory))
 }
 
 impl Survey {
@@ -55,23 +107,11 @@ impl Survey {
         let store = &volume.store;
         let manifests = volume.manifests().await?.into_iter().map(|(name, _)| name);
         let manifests = manifests.filter(|name| name.role == Role::Complete).collect();
-        let indexed = index::entries(store, volume.id, records::DIRECTORY, records::parse_key).await?;
-        let names: BTreeSet<&str> = indexed
-            .iter()
-            .map(|backup| backup.volume.as_str())
-            .chain([name])
+        let (listed, indexed) = list(volume, name).await?;
+        let mut records: BTreeMap<_, _> = listed
+            .into_iter()
+            .map(|(backup, stamp)| (backup, Some(stamp)))
             .collect();
-        let mut records = BTreeMap::new();
-        for name in names {
-            let directory = format!("{}/{name}", records::DIRECTORY);
-            let listing = store.list_all(&directory, |object| {
-                Some((
-                    records::parse_key(&format!("{name}/{}", object.name))?,
-                    Some(object.modified),
-                ))
-            });
-            records.extend(listing.await?);
-        }
         for backup in &indexed {
             if !records.contains_key(backup) && store.exists(&records::key(backup)).await? {
                 records.insert(backup.clone(), None);
@@ -89,12 +129,18 @@ impl Survey {
         blake3::hash(text.as_bytes()).to_string()
     }
 
+    async fn inventory(&self, volume: &Volume) -> Result<Inventory> {
+        let listed = self
+            .records
+            .iter()
+            .filter_map(|(backup, stamp)| Some((backup.clone(), (*stamp)?)));
+        Inventory::load(volume, listed.collect()).await
+    }
+
     /// Returns the readable records, and whether another survey would notice any change of them.
-    async fn read(self, volume: &Volume) -> Result<(Vec<Record>, bool)> {
-        let names: Vec<BackupName> = self.records.keys().cloned().collect();
-        let reads =
-            stream::iter(names).map(|backup| async move { unless_damaged(volume.record(&backup).await) });
-        let read: Vec<_> = reads.buffered(CONCURRENT_READS).try_collect().await?;
+    async fn read(self, volume: &Volume, inventory: &Inventory) -> Result<(Vec<Record>, bool)> {
+        let read = read(volume, self.records.keys().cloned().collect(), inventory).await?;
+        let read: Vec<_> = read.into_iter().map(|(_, record)| record.ok()).collect();
         // A listed record that seems absent may only be out of reach.
         let mut is_covered = !read.contains(&Some(None));
         let mut found: Vec<Record> = read.into_iter().flatten().flatten().collect();
@@ -114,9 +160,19 @@ impl Survey {
     }
 }
 
-/// Returns the readable records of a volume under any name. `name` is one of them.
-pub(crate) async fn all_records(volume: &Volume, name: &str) -> Result<Vec<Record>> {
-    Ok(Survey::take(volume, name).await?.read(volume).await?.0)
+/// Returns the readable records of a volume under any name, and its inventory. `name` is one of them. With `examined`, it
+/// starts an [examination](Inventory::recheck) after a job on that snapshot.
+pub(crate) async fn all_records(
+    volume: &Volume,
+    name: &str,
+    examined: Option<Uuid>,
+) -> Result<(Vec<Record>, Inventory)> {
+    let survey = Survey::take(volume, name).await?;
+    let mut inventory = survey.inventory(volume).await?;
+    if let Some(snapshot) = examined {
+        inventory.recheck(snapshot);
+    }
+    Ok((survey.read(volume, &inventory).await?.0, inventory))
 }
 
 pub(crate) async fn poll(volume: &Volume, query: &HistoryQuery) -> Result<History> {
@@ -129,7 +185,8 @@ pub(crate) async fn poll(volume: &Volume, query: &HistoryQuery) -> Result<Histor
             records: None,
         });
     }
-    let (mut all, is_covered) = survey.read(volume).await?;
+    let inventory = survey.inventory(volume).await?;
+    let (mut all, is_covered) = survey.read(volume, &inventory).await?;
     if !is_covered {
         // No survey has this fingerprint, so the next poll reads the records again.
         let manifests: String = all.iter().map(|record| record.manifest.as_str()).collect();

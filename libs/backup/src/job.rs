@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::condition::{Condition, Packs};
-use crate::error::{Error, ErrorKind, unless_damaged};
+use crate::error::{Error, ErrorKind, best_effort, unless_damaged};
 use crate::format::records::CATALOGUE;
 use crate::history::all_records;
 pub use crate::history::{History, HistoryQuery};
+use crate::inventory::Inventory;
 use crate::lineage;
 use crate::progress::Progress;
 use crate::record::{BackupName, Description, Listing, Query, Record, Run};
@@ -98,8 +99,9 @@ impl Deletion {
     /// Fails unless `run` or a later run has a usable backup that has no rival and replaces all expired ones.
     /// Much can happen while a prune is queued.
     async fn require_successor(&self, volume: &Volume, expired: &BackupName, run: &Run) -> Result<(), Error> {
-        let all = all_records(volume, &expired.volume).await?;
-        let mut packs = Packs::list(volume).await?;
+        let (all, _) = all_records(volume, &expired.volume, None).await?;
+        // The successor is read, whatever an earlier job has found.
+        let mut packs = Packs::list(volume, Inventory::default()).await?;
         let (going, staying): (Vec<&Record>, Vec<&Record>) = all.iter().partition(|record| {
             self.backups
                 .contains(&(record.description.backup.clone(), record.description.snapshot_id))
@@ -114,7 +116,13 @@ impl Deletion {
                 && going
                     .iter()
                     .all(|old| lineage::retention_time(new, &old.description).is_some());
-            if is_successor && packs.condition(record).await? != Condition::Damaged {
+            if is_successor
+                && unless_damaged(volume.record(&new.backup).await)?
+                    .flatten()
+                    .as_ref()
+                    == Some(record)
+                && packs.condition(record).await? != Condition::Damaged
+            {
                 rival = rival_of(new, &all);
                 if rival.is_none() {
                     return Ok(());
@@ -327,13 +335,20 @@ impl Findings {
         progress: &Arc<Progress>,
     ) -> Result<Self, Error> {
         let volume = repository.volume(backup.volume_id, progress);
-        let mut all = all_records(&volume, &backup.backup.volume).await?;
-        Ok(Self::examine(&volume, &mut all).await?.limited())
+        let (mut all, inventory) =
+            all_records(&volume, &backup.backup.volume, Some(backup.snapshot_id)).await?;
+        Ok(Self::examine(&volume, &mut all, inventory).await?.limited())
     }
 
     /// Also removes from `records` those that were deleted in the meantime.
-    async fn examine(volume: &Volume, records: &mut Vec<Record>) -> Result<Self, Error> {
-        let (mut packs, mut findings) = (Packs::list(volume).await?, Self::default());
+    async fn examine(
+        volume: &Volume,
+        records: &mut Vec<Record>,
+        inventory: Inventory,
+    ) -> Result<Self, Error> {
+        let (mut packs, mut findings) = (Packs::list(volume, inventory).await?, Self::default());
+        // Neighbours in the inventory should need the same packs.
+        records.sort_by_key(|record| (record.description.branch(), record.description.order()));
         for record in std::mem::take(records) {
             let key = (record.description.backup.clone(), record.description.snapshot_id);
             match packs.condition(&record).await? {
@@ -345,6 +360,8 @@ impl Findings {
             }
             records.push(record);
         }
+        records.sort_by(|one, other| one.description.backup.cmp(&other.description.backup));
+        best_effort("store the inventory", packs.inventory.store(volume).await);
         let ids = records.iter().map(|record| record.description.snapshot_id);
         findings.existing = (records.len() <= MAX_OWNED).then(|| ids.collect());
         Ok(findings)
@@ -386,13 +403,13 @@ impl Summary {
         // The figures in the record may be those of an earlier job.
         let mut summary = Self::so_far(progress);
         let volume = repository.volume(new.volume_id, progress);
-        let mut all = all_records(&volume, &new.backup.volume).await?;
+        let (mut all, inventory) = all_records(&volume, &new.backup.volume, Some(new.snapshot_id)).await?;
         summary.record = new.run.as_ref().map(|_| record.clone());
         summary.rival = rival_of(new, &all);
         let branch = all.iter().filter(|one| one.description.branch() == new.branch());
         let highest = branch.filter_map(|one| one.description.sequence).max();
         summary.higher_sequence = highest.filter(|_| highest > new.sequence);
-        let findings = Findings::examine(&volume, &mut all).await?;
+        let findings = Findings::examine(&volume, &mut all, inventory).await?;
         let series = all
             .into_iter()
             .filter(|_| new.run.is_some() && summary.rival.is_none())

@@ -19,6 +19,7 @@ mod format;
 pub mod fuzzing;
 mod history;
 mod index;
+mod inventory;
 pub mod job;
 mod location;
 mod probe;

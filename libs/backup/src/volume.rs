@@ -1,6 +1,6 @@
 //! The objects of one volume, as one operation accesses them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use uuid::Uuid;
 
-use crate::error::{Error, ErrorKind, Result, blocking, unless_damaged};
+use crate::error::{Error, Result, blocking, unless_damaged};
 use crate::format::blob::{self, Address, Decoder};
 use crate::format::keys::Keys;
 use crate::format::manifest::{self, Manifest, PageRef};
@@ -19,7 +19,7 @@ use crate::format::{BlobId, records};
 use crate::index;
 use crate::progress::{Progress, Throttle};
 use crate::record::{BackupName, Record};
-use crate::store::{Mode, Part, Store};
+use crate::store::{Mode, Object, Part, Stamp, Store};
 
 pub(crate) const MANIFESTS: &str = "manifests";
 pub(crate) const PACKS: &str = "packs";
@@ -30,12 +30,18 @@ pub(crate) const CONCURRENT_READS: usize = 32;
 
 /// Lists the backups of the volumes that have or had a name.
 pub(crate) async fn list_records(store: &Store, volume: &str) -> Result<Vec<BackupName>> {
+    Ok(stamped_records(store, volume).await?.into_keys().collect())
+}
+
+pub(crate) async fn stamped_records(store: &Store, volume: &str) -> Result<BTreeMap<BackupName, Stamp>> {
     let directory = format!("{}/{volume}", records::DIRECTORY);
-    store
-        .list_all(&directory, |object| {
-            records::parse_key(&format!("{volume}/{}", object.name))
-        })
-        .await
+    let parse = |object: &Object| {
+        Some((
+            records::parse_key(&format!("{volume}/{}", object.name))?,
+            object.stamp(),
+        ))
+    };
+    Ok(store.list_all(&directory, parse).await?.into_iter().collect())
 }
 
 /// Reads a record. The name must be valid.
@@ -75,23 +81,6 @@ impl Volume {
         read_record(&self.store, &self.keys, backup).await
     }
 
-    /// Reads the records that the index names, and those that are listed under the volume name `name`. A deleted
-    /// record and one of another volume are `None`.
-    pub(crate) async fn records(&self, name: &str) -> Result<Vec<(BackupName, Result<Option<Record>>)>> {
-        let mut names = BTreeSet::from_iter(list_records(&self.store, name).await?);
-        names.extend(index::entries(&self.store, self.id, records::DIRECTORY, records::parse_key).await?);
-        let reads = stream::iter(names).map(|backup| async move {
-            match self.record(&backup).await {
-                Err(error) if error.kind() != ErrorKind::Damaged => Err(error),
-                read => Ok((
-                    backup,
-                    read.map(|record| record.filter(|record| record.description.volume_id == self.id)),
-                )),
-            }
-        });
-        reads.buffered(CONCURRENT_READS).try_collect().await
-    }
-
     /// Waits for the bandwidth limit, and counts bytes that are about to be uploaded.
     pub(crate) async fn admit_upload(&self, bytes: usize) -> Result<()> {
         self.uploaded.fetch_add(bytes as u64, Relaxed);
@@ -121,6 +110,16 @@ impl Volume {
                 Some((ManifestName::parse(&object.name)?, object.is_expired()))
             })
             .await
+    }
+
+    pub(crate) async fn stamped_manifests(&self) -> Result<BTreeMap<ManifestName, Stamp>> {
+        let parse = |object: &Object| Some((ManifestName::parse(&object.name)?, object.stamp()));
+        Ok(self
+            .store
+            .list_all(&self.directory(MANIFESTS), parse)
+            .await?
+            .into_iter()
+            .collect())
     }
 
     /// Lists the packs with their sizes, sorted by ID.

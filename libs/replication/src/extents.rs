@@ -4,6 +4,7 @@
 //! Wire format: the length and state of each extent, as little-endian u32 values. The extents are contiguous
 //! from the start of the range. The list may cover only a prefix of the range.
 
+use crate::range::ByteRange;
 use crate::reader::Reader;
 
 /// Maximum length of the range in one extent query, in bytes. The query's lock blocks writes until the
@@ -41,6 +42,35 @@ pub fn encode(extents: &[Extent]) -> Vec<u8> {
         [extent.length.to_le_bytes(), state.to_le_bytes()].concat()
     };
     extents.iter().take(MAX_EXTENTS).flat_map(bytes).collect()
+}
+
+/// Encodes `range` with the sorted, separate `parts` of it as its data.
+pub fn encode_parts(range: ByteRange, parts: &[ByteRange]) -> Vec<u8> {
+    let (mut extents, mut at) = (Vec::new(), range.offset);
+    for part in parts.iter().chain([&ByteRange::new(range.end(), 0)]) {
+        let hole = Extent {
+            hole: true,
+            ..Extent::data(part.offset - at)
+        };
+        extents.extend(
+            [hole, Extent::data(part.len)]
+                .into_iter()
+                .filter(|one| one.length > 0),
+        );
+        at = part.end();
+    }
+    encode(&extents)
+}
+
+/// Reverses [`encode_parts`]. Also returns the end of the prefix of `range` that the list describes.
+pub fn decode_parts(bytes: &[u8], range: ByteRange) -> Option<(Vec<ByteRange>, u64)> {
+    let (mut parts, mut at) = (Vec::new(), range.offset);
+    for extent in decode(bytes, range.len)? {
+        let part = ByteRange::new(at, extent.length.into());
+        parts.extend((!extent.hole).then_some(part));
+        at = part.end();
+    }
+    Some((parts, at))
 }
 
 /// Returns the length of the hole with which a response for `length` bytes starts. An invalid response has none.

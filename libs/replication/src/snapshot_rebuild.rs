@@ -13,7 +13,8 @@
 //! data is never trusted and is compared like the rest. A failed flush is the exception: lost data may still
 //! read back correctly, and the next flush reports no error. The rebuild then restarts with an empty target.
 //!
-//! After a range of zeroes, the rebuild skips what is a hole on both sides, so its cost follows the data.
+//! After a range of zeroes, the rebuild skips what is a hole on both sides, so its cost follows the data. A driver that
+//! knows what has changed since the target's base can also copy that itself, and [skip](SnapshotRebuild::skip_to) the rest.
 //!
 //! This module does no I/O. It accesses the two snapshot replicas through [`Source`] and [`Target`].
 
@@ -159,6 +160,14 @@ impl SnapshotRebuild {
     /// Returns whether the new snapshot replica is complete and published.
     pub fn is_done(&self) -> bool {
         self.stage == Stage::Published
+    }
+
+    /// Records that the target matches the source up to `end`, a multiple of [`UNIT`] or the size.
+    pub fn skip_to(&mut self, end: u64, copied: u64) {
+        if let Stage::Comparing { at } = &mut self.stage {
+            *at = end.clamp(*at, self.size);
+            self.copied += copied;
+        }
     }
 
     /// Performs the next step. After an error, the next call repeats the step. After a failed flush, it

@@ -211,6 +211,38 @@ pub fn space(path: &Path) -> io::Result<Space> {
     })
 }
 
+/// The argument of `FICLONERANGE`.
+#[repr(C)]
+struct CloneRange {
+    source: i64,
+    source_offset: u64,
+    length: u64,
+    offset: u64,
+}
+
+mod call {
+    nix::ioctl_write_ptr!(clone_range, 0x94, 13, super::CloneRange);
+}
+
+/// Makes `range` of the file `to` share the blocks of the same range of `from`. Writes to both files wait meanwhile.
+pub fn clone_range(to: impl AsFd, from: impl AsFd, range: std::ops::Range<u64>) -> io::Result<()> {
+    use std::os::fd::AsRawFd as _;
+
+    // A length of zero would mean the rest of the file.
+    if range.is_empty() {
+        return Ok(());
+    }
+    let argument = CloneRange {
+        source: from.as_fd().as_raw_fd().into(),
+        source_offset: range.start,
+        length: range.end - range.start,
+        offset: range.start,
+    };
+    // SAFETY: both descriptors are open as long as `to` and `from` live, and the kernel only reads the argument.
+    unsafe { call::clone_range(to.as_fd().as_raw_fd(), &raw const argument) }?;
+    Ok(())
+}
+
 /// Tests whether files in this directory can share blocks (reflink), by cloning a probe file.
 pub fn supports_reflink(dir: &Path) -> io::Result<bool> {
     let (from, to) = (unlinked_file(dir)?, unlinked_file(dir)?);

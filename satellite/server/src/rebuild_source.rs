@@ -3,18 +3,25 @@
 //!
 //! These functions block on disk I/O. The replica server calls them on separate threads.
 
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, LazyLock};
 
+use stor_replication::extents::{self, MAX_RANGE};
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::Digest;
 use stor_replication::wire::{DIGEST, Header, Kind, Status, flags};
+use stor_satellite_storage::pool::changes::cache::{ChangeMapCache, Query};
+use stor_satellite_storage::pool::changes::{ChangeMap, merge};
 use stor_satellite_storage::pool::checked::{Sectors, is_damage};
 use stor_satellite_storage::pool::data::ReplicaData;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
+use stor_satellite_storage::pool::staged::Base;
 use stor_satellite_storage::pool::store::ReplicaStore;
 
 /// Maximum length of the range in one request, in bytes. It bounds the memory that a thread uses.
 pub const MAX_REQUEST_BYTES: u64 = 4 << 20;
+
+static CHANGE_MAPS: LazyLock<ChangeMapCache> = LazyLock::new(ChangeMapCache::default);
 
 /// The result of a request.
 #[derive(Debug)]
@@ -22,7 +29,7 @@ pub(crate) enum Response {
     Opened(Arc<ReplicaData>),
     /// A payload.
     Bytes(Vec<u8>),
-    /// The range has a damaged sector.
+    /// The range has a damaged sector, or its changes are unknown.
     Damaged,
     /// The end of a hole.
     Offset(u64),
@@ -44,16 +51,72 @@ pub(crate) fn open(store: &ReplicaStore, key: SnapshotReplicaKey) -> Result<Resp
 pub(crate) fn is_valid_range(content: &ReplicaData, kind: Kind, range: ByteRange) -> bool {
     match kind {
         Kind::CopySkipHole => range.is_aligned() && range.offset < content.size,
+        Kind::CopyChanges => range.lies_in(content.size) && range.len <= u64::from(MAX_RANGE),
         _ => range.lies_in(content.size) && range.len <= MAX_REQUEST_BYTES,
     }
 }
 
+/// Lists the sectors of `range` in which a snapshot replica may differ from `base`.
+pub(crate) fn changes(
+    store: ReplicaStore,
+    snapshot: SnapshotReplicaKey,
+    base: Base,
+    range: ByteRange,
+) -> Response {
+    let map = match base {
+        Base::Snapshot(base) => {
+            let query = Query {
+                store,
+                snapshot,
+                base: Some(base),
+                base_size: 0,
+            };
+            CHANGE_MAPS.get(&query).ok().filter(|map| map.knows_sharing())
+        }
+        Base::Replica(..) => ChangeMap::since(&store, snapshot, base).map(Arc::new),
+    };
+    map.and_then(|map| map.ranges(range).ok())
+        .map_or(Response::Damaged, |changed| {
+            let sectors = merge(changed.iter().map(|part| part.widened()).collect());
+            Response::Bytes(extents::encode_parts(range, &sectors))
+        })
+}
+
+fn gather(
+    content: &ReplicaData,
+    range: ByteRange,
+    parts: &[ByteRange],
+    must_verify: bool,
+) -> io::Result<Response> {
+    let Some(hash) = content
+        .hash_of_checksums(range)
+        .or((!must_verify).then_some([0; DIGEST]))
+    else {
+        return Ok(Response::Damaged);
+    };
+    let mut bytes = hash.to_vec();
+    for part in parts {
+        bytes.extend(content.read(*part)?);
+    }
+    Ok(Response::Bytes(bytes))
+}
+
 /// Reads the digests or the data of a range, or skips the hole at its start, depending on the request.
-pub(crate) fn read_range(content: &ReplicaData, request: &Header) -> Result<Response, Status> {
-    let range = request.range();
+pub(crate) fn read_range(
+    content: &ReplicaData,
+    request: &Header,
+    payload: &[u8],
+) -> Result<Response, Status> {
+    let (range, must_verify) = (request.range(), request.flags & flags::VERIFIED != 0);
     let result = match request.kind {
         Kind::CopySkipHole => return Ok(Response::Offset(content.skip_hole(range.offset))),
-        Kind::CopyDigests if request.flags & flags::VERIFIED != 0 && !content.is_confirmed(range) => {
+        Kind::CopyGather => match extents::decode_parts(payload, range) {
+            Some((parts, _)) if parts.iter().all(|part| part.is_aligned()) => {
+                gather(content, range, &parts, must_verify)
+            }
+            _ => return Err(Status::Invalid),
+        },
+        Kind::CopyDigests if must_verify && !content.is_confirmed(range) => {
             return Ok(Response::Damaged);
         }
         Kind::CopyDigests => content

@@ -16,6 +16,7 @@ use stor_satellite_storage::pool::disk::identity::Identity;
 use stor_satellite_storage::pool::lvm::growth::Extension;
 use stor_satellite_storage::pool::lvm::{Device, ThinSpec};
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
+use stor_satellite_storage::pool::staged::Base;
 use stor_satellite_storage::pool::{Kind, PoolSpec};
 use uuid::Uuid;
 
@@ -80,6 +81,8 @@ pub struct DesiredReplica {
     pub action: ReplicaAction,
     /// The snapshot that a new replica is cloned from. Without one, it starts empty.
     pub source: Option<Source>,
+    /// Data in its pool with which the replica may share blocks during its first resync.
+    pub relative: Option<Base>,
     /// A backup job or an import provides the data of the new replica.
     pub awaits_data: bool,
     /// The phase of that import.
@@ -309,6 +312,7 @@ fn decode_replica(from: proto::Replica) -> Result<DesiredReplica, RowError> {
     let source = from.source.as_ref().map(snapshots::source).transpose()?;
     Ok(DesiredReplica {
         source,
+        relative: from.relative.as_ref().map(snapshots::relative).transpose()?,
         awaits_data: from.awaits_data && !from.delete,
         import: from
             .import

@@ -4,6 +4,7 @@ use stor_attach_token::AttachToken;
 use stor_proto::satellite as proto;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use stor_satellite_storage::pool::snapshots::{SnapshotAction, SnapshotReplicaKey};
+use stor_satellite_storage::pool::staged::Base;
 
 use super::volume_row::{self, RowError};
 
@@ -118,4 +119,15 @@ pub(super) fn source(from: &proto::SnapshotSource) -> Result<Source, RowError> {
         snapshot: volume_row::snapshot_id(&from.snapshot_id)?,
         replica: ReplicaId(from.replica),
     })
+}
+
+/// Decodes the data with which a new replica may share blocks.
+pub(super) fn relative(from: &proto::SnapshotSource) -> Result<Base, RowError> {
+    if from.snapshot_id.is_empty() {
+        return Ok(Base::Replica(
+            volume_row::volume_id(&from.volume_id)?,
+            ReplicaId(from.replica),
+        ));
+    }
+    source(from).map(|source| Base::Snapshot((source.volume, source.snapshot, source.replica)))
 }

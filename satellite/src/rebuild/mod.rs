@@ -1,5 +1,6 @@
 //! Snapshot rebuild (S6): re-creates snapshot replicas from the replicas on other nodes. Each pool runs one
-//! rebuild at a time, on its own thread, and starts with the oldest snapshot.
+//! rebuild at a time, on its own thread, and starts with the newest snapshot. That shares the most with
+//! the volume, and each further one with the one before it.
 //!
 //! ```text
 //!     desired ---> running ---> done        the file has its final name; the pool scan finds it
@@ -10,15 +11,18 @@
 //! No progress is stored on disk. An attempt starts from the data that the previous attempt left under the
 //! temporary name. That data is deleted first only if a flush failed.
 
+mod delta;
 mod sources;
 mod target;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use stor_host::lock;
+use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::SnapshotRebuild;
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_server::rebuild_source::MAX_REQUEST_BYTES;
@@ -28,8 +32,10 @@ use stor_satellite_storage::pool::store::ReplicaStore;
 use tokio::time::Instant;
 
 use crate::desired::Desired;
+use crate::desired::by_volume::snapshot_keys;
 use crate::desired::snapshots::RebuildSpec;
 use crate::snapshot_reader::{Others, SnapshotReader};
+use delta::Delta;
 use sources::Sources;
 use target::RebuildTarget;
 
@@ -134,15 +140,17 @@ impl SnapshotRebuilder {
                 .iter()
                 .filter(|(key, replica)| replica.pool == *pool && due(key))
                 .filter_map(|(key, replica)| Some((*key, replica.rebuild.as_ref()?, replica.checksums)))
-                // Snapshot IDs contain their creation time, so the oldest sorts first.
-                .min_by_key(|(key, ..)| (self.next_retry_delay(key), key.1, key.0));
+                // Snapshot IDs contain their creation time, so the oldest sorts first. The order only saves work.
+                .min_by_key(|(key, ..)| (self.next_retry_delay(key), Reverse(key.1), key.0));
             if let Some((key, spec, checksums)) = next {
                 let tainted = matches!(self.rebuilds.get(&key), Some(State::Failed { tainted: true, .. }));
                 let target = RebuildTarget::new(
                     store,
                     key,
                     spec.size,
-                    bases(desired, pool, key),
+                    bases(desired, pool, key, |key| {
+                        matches!(self.rebuilds.get(key), Some(State::Done))
+                    }),
                     tainted,
                     checksums,
                 );
@@ -244,41 +252,47 @@ impl SnapshotRebuilder {
     }
 }
 
-/// Lists the local data that probably shares most blocks with the snapshot to rebuild, best first: the
-/// previous snapshot (or, failing that, the next one), then the volume's current data.
-///
-/// A base only saves space and network traffic. All of its content is still compared with the source.
-fn bases(desired: &Desired, pool: &str, (volume, snapshot, _): SnapshotReplicaKey) -> Vec<Base> {
-    let mut snapshots: Vec<SnapshotReplicaKey> = desired
-        .snapshot_replicas
-        .iter()
-        .filter(|(key, copy)| key.0 == volume && copy.pool == pool && key.1 != snapshot)
-        .filter(|(_, copy)| copy.action == SnapshotAction::Keep)
-        .map(|(key, _)| *key)
+/// Lists the local data that probably shares most blocks with the snapshot to rebuild, best first: the nearest snapshot
+/// that the pool has or that `is_rebuilt`, then the volume's current data.
+fn bases(
+    desired: &Desired,
+    pool: &str,
+    key: SnapshotReplicaKey,
+    is_rebuilt: impl Fn(&SnapshotReplicaKey) -> bool,
+) -> Vec<Base> {
+    let (volume, snapshot, _) = key;
+    let others = desired.snapshot_replicas.range(snapshot_keys(volume));
+    let others: Vec<_> = others
+        .filter(|(other, copy)| copy.pool == pool && other.1 != snapshot)
         .collect();
-    // Prefer earlier snapshots, newest first, then later snapshots, oldest first.
-    snapshots.sort_by_key(|key| key.1);
-    let at = snapshots.partition_point(|key| key.1 < snapshot);
-    let (before, after) = snapshots.split_at(at);
+    let (before, after) = others.split_at(others.partition_point(|(other, _)| other.1 < snapshot));
+    let by_distance = after.iter().enumerate().chain(before.iter().rev().enumerate());
+    let nearest = by_distance
+        .filter(|(_, (other, copy))| copy.action == SnapshotAction::Keep || is_rebuilt(other))
+        .min_by_key(|(distance, _)| *distance);
     let replicas = desired.replicas.iter();
     let heads = replicas
         .filter(|(key, replica)| key.0 == volume && replica.pool == pool)
         .map(|(key, _)| Base::Replica(key.0, key.1));
-    let nearest = before.iter().rev().chain(after).take(1);
-    nearest.map(|key| Base::Snapshot(*key)).chain(heads).collect()
+    let nearest = nearest.map(|(_, (other, _))| Base::Snapshot(**other));
+    nearest.into_iter().chain(heads).collect()
 }
 
 /// Runs one rebuild attempt. Returns the number of bytes that differed from the source.
 fn run(mut source: Sources, target: &mut RebuildTarget, size: u64, shared: &Shared) -> Result<u64, String> {
     target.begin()?;
-    let mut rebuild = SnapshotRebuild::new(size, MAX_REQUEST_BYTES);
+    let (mut rebuild, mut delta) = (SnapshotRebuild::new(size, MAX_REQUEST_BYTES), Delta::default());
     while !rebuild.is_done() {
         if shared.stop.load(Ordering::Relaxed) {
             return Err("the rebuild was cancelled".to_owned());
         }
-        rebuild
-            .step(&mut source, target)
-            .map_err(|error| error.to_string())?;
+        let rest = ByteRange::new(rebuild.compared(), size - rebuild.compared());
+        match delta.advance(rest, &source.reader, target)? {
+            Some((end, copied)) => rebuild.skip_to(end, copied),
+            None => rebuild
+                .step(&mut source, target)
+                .map_err(|error| error.to_string())?,
+        }
         for (offset, gap) in std::mem::take(&mut source.gaps) {
             target.mark(offset, gap).map_err(|error| error.to_string())?;
         }

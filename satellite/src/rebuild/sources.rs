@@ -10,7 +10,7 @@ use crate::snapshot_reader::{Gap, SnapshotReader};
 
 /// The snapshot replicas that one attempt reads.
 pub(super) struct Sources {
-    reader: SnapshotReader,
+    pub(super) reader: SnapshotReader,
     /// The offset and the data of the range that was read for its digests. Its differing blocks are asked for next.
     last: (u64, Vec<u8>),
     /// The sectors that were passed on although they are not known to be right.

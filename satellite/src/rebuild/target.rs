@@ -85,7 +85,12 @@ impl RebuildTarget {
         Ok(())
     }
 
-    fn content(&self) -> io::Result<&ReplicaData> {
+    /// See [`Staged::base`].
+    pub(super) fn base(&self) -> Option<Base> {
+        self.staged.as_ref()?.base
+    }
+
+    pub(super) fn content(&self) -> io::Result<&ReplicaData> {
         let staged = self
             .staged
             .as_ref()

@@ -169,8 +169,8 @@ async fn rebuild_matches_the_source_regardless_of_leftover_data() {
     let mut rebuilder = SnapshotRebuilder::new(Peers::for_node("s2", &CA).unwrap());
     rebuilder.reconcile(&desired, &pools);
     assert!(
-        rebuilder.is_running(&key(1, 7)) && !rebuilder.is_running(&key(2, 7)),
-        "the oldest snapshot must be rebuilt first"
+        rebuilder.is_running(&key(2, 7)) && !rebuilder.is_running(&key(1, 7)),
+        "the newest snapshot must be rebuilt first"
     );
     run_until_idle(&mut rebuilder, &desired, &pools);
     run_until_idle(&mut rebuilder, &desired, &pools);
@@ -286,6 +286,7 @@ fn base_is_the_nearest_snapshot_then_the_volume() {
         lineage: Lineage(Uuid::nil()),
         action: ReplicaAction::Serve,
         source: None,
+        relative: None,
         awaits_data: false,
         format: None,
         checksums: None,
@@ -293,13 +294,13 @@ fn base_is_the_nearest_snapshot_then_the_volume() {
     };
     desired.replicas.insert((volume(), ReplicaId(7)), replica);
     let head = Base::Replica(volume(), ReplicaId(7));
-    let bases_for = |snapshot| bases(&desired, "sp01", key(snapshot, 7));
-    assert_eq!(bases_for(5), [Base::Snapshot(key(4, 1)), head]);
+    let bases_for = |snapshot| bases(&desired, "sp01", key(snapshot, 7), |_| false);
+    assert_eq!(bases_for(5), [Base::Snapshot(key(8, 1)), head]);
     assert_eq!(bases_for(9), [Base::Snapshot(key(8, 1)), head]);
     assert_eq!(bases_for(1), [Base::Snapshot(key(2, 1)), head]);
     desired.snapshot_replicas.clear();
-    assert_eq!(bases(&desired, "sp01", key(5, 7)), [head]);
-    assert_eq!(bases(&desired, "sp02", key(5, 7)), []);
+    assert_eq!(bases(&desired, "sp01", key(5, 7), |_| false), [head]);
+    assert_eq!(bases(&desired, "sp02", key(5, 7), |_| false), []);
 }
 
 #[tokio::test]

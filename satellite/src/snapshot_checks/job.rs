@@ -14,10 +14,12 @@ use stor_replication::metadata_format::PAGE;
 use stor_replication::range::{ByteRange, REGION, SECTOR};
 use stor_satellite_control::failpoint;
 use stor_satellite_storage::pool::checked::Sectors;
-use stor_satellite_storage::pool::data::ReplicaData;
+use stor_satellite_storage::pool::data::{ReplicaData, is_zero};
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
+use stor_satellite_storage::pool::staged::Base;
 use stor_satellite_storage::pool::store::ReplicaStore;
 
+use super::evidence::Unshared;
 use crate::desired::snapshots::DesiredSnapshotReplica;
 use crate::snapshot_reader::{Content, Gap, Others, SnapshotReader};
 
@@ -107,13 +109,15 @@ impl Job {
         }
     }
 
-    /// Reads all data, confirms what had no checksums, and repairs what it can. A new replica may start afterwards.
-    pub(super) fn verify(&mut self, scrub: SnapshotVerification) -> io::Result<()> {
+    /// Reads all data that it does not share with `base`, confirms what had no checksums, and repairs what it can. A new
+    /// replica may start afterwards.
+    pub(super) fn verify(&mut self, scrub: SnapshotVerification, base: Option<Base>) -> io::Result<()> {
         failpoint::point("snapshot-to-verify");
         let is_checkable = self.own()?.is_checked() || self.wants_table;
         // Known damage does not wait for the scrub to reach it.
         self.repair_in(ByteRange::new(0, self.size))?;
         let (mut at, mut has_confirmed, mut unconfirmed) = (0, false, !is_checkable);
+        let mut unshared = base.and_then(|base| Unshared::open(&self.store, self.key, base));
         while is_checkable && at < self.size && !self.is_stopped() {
             let data = self.reader.skip_hole(at);
             if data >= self.size {
@@ -121,21 +125,25 @@ impl Job {
             }
             let (started, start) = (Instant::now(), data / REGION * REGION);
             let region = ByteRange::new(start, REGION.min(self.size - start));
-            let found = self.own()?.inspect(region)?;
-            if !self.own()?.is_confirmed(region) {
-                let best = self.reader.read(region)?;
-                self.note_differences(region, &found, &best);
-                let is_confirmed = best.gaps.is_empty() && self.own()?.confirm(region, &best.data)?;
-                has_confirmed |= is_confirmed;
-                unconfirmed |= !is_confirmed;
+            let (own, mut sectors) = (self.own()?, 0);
+            let was_confirmed = own.is_confirmed(region);
+            let parts = unshared
+                .as_mut()
+                .filter(|_| was_confirmed)
+                .map(|unshared| unshared.of(own, region));
+            for part in parts.and_then(Result::ok).unwrap_or_else(|| vec![region]) {
+                let found = self.own()?.inspect(part)?;
+                if !was_confirmed {
+                    let best = self.reader.read(region)?;
+                    self.note_differences(region, &found, &best);
+                    let is_confirmed = best.gaps.is_empty() && self.own()?.confirm(region, &best.data)?;
+                    has_confirmed |= is_confirmed;
+                    unconfirmed |= !is_confirmed;
+                }
+                // Holes cost the disk nothing, and a thin volume shows them only as zeroes.
+                sectors += found.data.chunks(PAGE).filter(|sector| !is_zero(sector)).count();
             }
             self.repair_in(region)?;
-            // Holes cost the disk nothing, and a thin volume shows them only as zeroes.
-            let sectors = found
-                .data
-                .chunks(PAGE)
-                .filter(|sector| **sector != [0; PAGE])
-                .count();
             pace(started, sectors as u64 * SECTOR, scrub.rate);
             at = region.end();
         }

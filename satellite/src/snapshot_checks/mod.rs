@@ -1,10 +1,12 @@
 //! The schedule of the checks of snapshot replicas: verifications for a scrub or for a new replica, and repairs.
 //!
-//! Each pool runs one check of each kind at a time, and each snapshot replica one check, on their own threads. Results
-//! go to the pool's findings. A failed check is repeated for as long as the desired state asks for it.
+//! Each pool runs one check of each kind at a time, and each snapshot replica one check, on their own threads. The newest
+//! snapshot is first, because it shares the most with its volume. Results go to the pool's findings. A failed check is repeated for as long as the desired state asks for it.
 
+mod evidence;
 mod job;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,8 +16,10 @@ use std::time::{Duration, Instant};
 use stor_proto::satellite::SnapshotVerification;
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_storage::pool::snapshots::{SnapshotAction, SnapshotReplicaKey};
+use stor_satellite_storage::pool::staged::Base;
 use stor_satellite_storage::pool::store::ReplicaStore;
 
+use self::evidence::Evidence;
 use self::job::{Job, Signals};
 use crate::desired::snapshots::{DesiredSnapshotReplica, RebuildSource};
 use crate::snapshot_reader::Others;
@@ -49,16 +53,19 @@ impl Task {
             return Vec::new();
         };
         let (run, is_damaged) = store.findings(key, |found| (found.verified_run, !found.damaged.is_clear()));
-        let verify = wanted.verify.filter(|scrub| scrub.run != run).map(|scrub| {
-            (
-                if scrub.rate == 0 {
-                    Kind::Prepare
-                } else {
-                    Kind::Scrub
-                },
-                Self::Verify(scrub),
-            )
-        });
+        let verify = wanted
+            .verify
+            .filter(|scrub| scrub.run != run && !scrub.awaits_scrub)
+            .map(|scrub| {
+                (
+                    if scrub.rate == 0 {
+                        Kind::Prepare
+                    } else {
+                        Kind::Scrub
+                    },
+                    Self::Verify(scrub),
+                )
+            });
         let repair = is_damaged.then(|| (Kind::Repair, Self::Repair(spec.sources.clone())));
         verify.into_iter().chain(repair).collect()
     }
@@ -78,7 +85,10 @@ struct Check {
 
 /// The checks of this node.
 #[derive(Debug, Default)]
-pub(crate) struct SnapshotChecks(BTreeMap<(SnapshotReplicaKey, Kind), Check>);
+pub(crate) struct SnapshotChecks {
+    all: BTreeMap<(SnapshotReplicaKey, Kind), Check>,
+    evidence: Evidence,
+}
 
 impl SnapshotChecks {
     /// Starts the checks that are due and stops all others. `wanted` includes every snapshot replica with
@@ -89,18 +99,20 @@ impl SnapshotChecks {
         wanted: impl Iterator<Item = (&'a SnapshotReplicaKey, &'a DesiredSnapshotReplica)>,
         stores: &BTreeMap<String, ReplicaStore>,
     ) {
-        let (now, mut due) = (Instant::now(), BTreeMap::new());
+        let (now, mut due, mut requested) = (Instant::now(), BTreeMap::new(), BTreeMap::new());
         for (&key, wanted) in wanted {
             let Some(store) = stores.get(&wanted.pool) else {
                 continue;
             };
+            requested.extend(wanted.verify.map(|task| (key, task.run)));
             due.extend(
                 Task::due(store, key, wanted)
                     .into_iter()
                     .map(|(kind, task)| ((key, kind), (task, wanted, store))),
             );
         }
-        self.0.retain(|id, check| {
+        self.evidence.update(&requested);
+        self.all.retain(|id, check| {
             if check.thread.take_if(|thread| thread.is_finished()).is_some() {
                 check.retry_at = now + check.retry_delay;
             }
@@ -120,19 +132,25 @@ impl SnapshotChecks {
             }
             is_due || check.thread.is_some()
         });
+        let mut due = Vec::from_iter(due);
+        due.sort_by_key(|((key, kind), _)| (key.0, Reverse(key.1), *kind));
         for ((key, kind), (task, wanted, store)) in due {
-            let is_busy = self.0.iter().any(|(id, check)| {
+            let is_busy = self.all.iter().any(|(id, check)| {
                 (id.0 == key || id.1 == kind && check.pool == wanted.pool) && check.thread.is_some()
             });
-            let last = self.0.get(&(key, kind));
+            let last = self.all.get(&(key, kind));
             if is_busy || last.is_some_and(|last| now < last.retry_at) {
                 continue;
             }
             let retry_delay = last.map_or(RETRY_DELAYS.0, |last| (last.retry_delay * 2).min(RETRY_DELAYS.1));
             let (signals, others) = (Arc::default(), Others::new(peers, wanted.repair.as_ref()));
             let job = Job::new(store, key, wanted, others.clone(), Arc::clone(&signals));
-            let thread = spawn(job, task.clone());
-            self.0.insert(
+            let base = match task {
+                Task::Verify(scrub) => self.evidence.start(store, key, scrub),
+                Task::Repair(_) => None,
+            };
+            let thread = spawn(job, task.clone(), base);
+            self.all.insert(
                 (key, kind),
                 Check {
                     pool: wanted.pool.clone(),
@@ -147,18 +165,23 @@ impl SnapshotChecks {
         }
     }
 
+    /// Whether any check is running.
+    pub(crate) fn any_running(&self) -> bool {
+        self.all.values().any(|check| check.thread.is_some())
+    }
+
     /// Whether a check has the snapshot replica open, which must not be deleted during that time.
     pub(crate) fn is_running(&self, key: &SnapshotReplicaKey) -> bool {
-        self.0
+        self.all
             .range((*key, Kind::Scrub)..=(*key, Kind::Repair))
             .any(|(_, check)| check.thread.is_some())
     }
 }
 
-fn spawn(mut job: Job, task: Task) -> Option<JoinHandle<()>> {
+fn spawn(mut job: Job, task: Task, base: Option<Base>) -> Option<JoinHandle<()>> {
     let spawned = thread::Builder::new().name("check-snapshot".to_owned()).spawn(move || {
         let (operation, result) = match task {
-            Task::Verify(scrub) => ("verify", job.verify(scrub)),
+            Task::Verify(scrub) => ("verify", job.verify(scrub, base)),
             Task::Repair(_) => ("repair", job.repair()),
         };
         if let Err(error) = result {

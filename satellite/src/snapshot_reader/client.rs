@@ -7,15 +7,19 @@ use std::time::Duration;
 
 use stor_pki::DataStream;
 use stor_replication::checksum::Verdict;
+use stor_replication::extents::{decode_parts, encode_parts};
 use stor_replication::ids::{OpId, View};
 use stor_replication::range::{ByteRange, SECTOR};
 use stor_replication::snapshot_rebuild::Digest;
-use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c, flags};
+use stor_replication::wire::{
+    DIGEST, Framed, HEADER, Header, Kind, SNAPSHOT_CHANGES, Status, announces, crc32c, flags,
+};
 use stor_satellite_network::channel::ChannelError;
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_server::rebuild_source::decode;
 use stor_satellite_storage::pool::checked::Sectors;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
+use stor_satellite_storage::pool::staged::Base;
 
 use crate::desired::snapshots::RebuildSource;
 
@@ -26,6 +30,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const DAMAGED: &str = "the snapshot replica is damaged";
+const MISMATCH: &str = "the response does not match the request";
 
 /// A connection to one snapshot replica on a source node.
 #[derive(Debug)]
@@ -35,6 +40,17 @@ pub(super) struct SourceClient {
     key: SnapshotReplicaKey,
     next_op: u64,
     size: u64,
+    /// Whether the source has announced [`SNAPSHOT_CHANGES`].
+    knows_changes: bool,
+}
+
+/// Parts of a range of a snapshot.
+#[derive(Debug)]
+pub(crate) struct Gathered {
+    /// The hash of the checksums of the whole range.
+    pub(crate) checksums: [u8; DIGEST],
+    /// The data of the parts.
+    pub(crate) data: Vec<u8>,
 }
 
 impl SourceClient {
@@ -56,6 +72,7 @@ impl SourceClient {
             key,
             next_op: 1,
             size: 0,
+            knows_changes: false,
         };
         let mut payload = key.1.0.as_bytes().to_vec();
         payload.extend(token);
@@ -81,6 +98,52 @@ impl SourceClient {
         Ok(self
             .request(Kind::CopyDigests, flags, range, &[])?
             .map(|(_, payload)| decode(&payload)))
+    }
+
+    /// Returns the parts of a prefix of `range` that may differ from `base`, and the end of that prefix. Returns `None` if
+    /// the source cannot tell.
+    pub(super) fn changes(
+        &mut self,
+        base: Base,
+        range: ByteRange,
+    ) -> Result<Option<(Vec<ByteRange>, u64)>, String> {
+        if !self.knows_changes {
+            return Ok(None);
+        }
+        let id = match base {
+            Base::Snapshot((_, snapshot, _)) => snapshot.0,
+            Base::Replica(..) => uuid::Uuid::nil(),
+        };
+        let response = self.request(Kind::CopyChanges, 0, range, id.as_bytes())?;
+        Ok(response.and_then(|(_, payload)| decode_parts(&payload, range)))
+    }
+
+    /// Reads `parts` of `range`. Returns `None` as [`Self::digests`] does.
+    pub(super) fn gather(
+        &mut self,
+        range: ByteRange,
+        parts: &[ByteRange],
+        must_verify: bool,
+    ) -> Result<Option<Gathered>, String> {
+        if !self.knows_changes {
+            return Ok(None);
+        }
+        let flags = if must_verify { flags::VERIFIED } else { 0 };
+        let Some((_, payload)) = self.request(Kind::CopyGather, flags, range, &encode_parts(range, parts))?
+        else {
+            return Ok(None);
+        };
+        match payload.split_first_chunk() {
+            Some((checksums, data))
+                if data.len() as u64 == parts.iter().map(|part| part.len).sum::<u64>() =>
+            {
+                Ok(Some(Gathered {
+                    checksums: *checksums,
+                    data: data.to_vec(),
+                }))
+            }
+            _ => Err(MISMATCH.to_owned()),
+        }
     }
 
     pub(super) fn skip_hole(&mut self, offset: u64) -> Result<u64, String> {
@@ -136,7 +199,7 @@ impl SourceClient {
         ) != expected
             || has_data && response.length != header.length
         {
-            return Err("the response does not match the request".to_owned());
+            return Err(MISMATCH.to_owned());
         }
         match response.status {
             Status::Ok => Ok(Some((response, payload))),
@@ -156,6 +219,7 @@ impl SourceClient {
         self.stream.read_exact(&mut header_bytes)?;
         let framed = Framed::try_from(&header_bytes)
             .map_err(|error| io::Error::other(ChannelError::of_message(error, &self.node)))?;
+        self.knows_changes = announces(&header_bytes, SNAPSHOT_CHANGES);
         let mut body = vec![0; framed.payload as usize];
         self.stream.read_exact(&mut body)?;
         framed.check(&body).map_err(io::Error::other)?;

@@ -18,10 +18,11 @@ use stor_satellite_server::rebuild_source::MAX_REQUEST_BYTES;
 use stor_satellite_storage::pool::checked::Sectors;
 use stor_satellite_storage::pool::data::ReplicaData;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
+use stor_satellite_storage::pool::staged::Base;
 
 pub(crate) use self::choice::Gap;
 use self::choice::{Answer, choose};
-use self::client::SourceClient;
+use self::client::{Gathered, SourceClient};
 use self::others::Links;
 pub(crate) use self::others::Others;
 
@@ -204,6 +205,22 @@ impl SnapshotReader {
         let mut failure = None;
         let first = answers.find_map(|answer| answer.map_err(|error| failure = Some(error)).ok());
         first.ok_or_else(|| unreachable(failure))
+    }
+
+    /// The parts of a prefix of `range` that may differ from `base`, and the end of that prefix, if any replica can tell.
+    pub(crate) fn changes(&self, base: Base, range: ByteRange) -> Option<(Vec<ByteRange>, u64)> {
+        self.ask_each(|client| client.changes(base, range))
+            .flatten()
+            .flatten()
+            .next()
+    }
+
+    /// Reads `parts` of `range`, if one replica verifies them.
+    pub(crate) fn gather(&self, range: ByteRange, parts: &[ByteRange]) -> Option<Gathered> {
+        self.ask_each(|client| client.gather(range, parts, self.checksums))
+            .flatten()
+            .flatten()
+            .next()
     }
 
     /// Returns the end of the hole at `offset`. Only a table can show that a hole has not replaced data, so without one it

@@ -90,6 +90,7 @@ impl Storage {
                 create: Some(true),
                 cache: CacheId(Uuid::new_v4()),
                 source: None,
+                relative: None,
                 downloaded: false,
                 format: None,
                 checksums: Some(true),

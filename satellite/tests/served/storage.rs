@@ -43,6 +43,7 @@ impl Storage {
             create: Some(true),
             cache: CacheId(Uuid::new_v4()),
             source: None,
+            relative: None,
             downloaded: false,
             format: None,
             checksums: None,

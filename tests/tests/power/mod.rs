@@ -15,3 +15,4 @@ mod ledger;
 mod load;
 mod machines;
 mod restore;
+mod snapshot;

@@ -106,6 +106,9 @@ pub(super) const OPERATIONS: &[(Group, u64, &str)] = &[
     (Start, 2, "volume create NEW 3Ti --replicas 2|2|3; \
         volume attach NEW --node k1 --transport {transport}; \
         write NEW 0 200; write NEW 1048512 200; write NEW 536870848 200; write NEW 805306168 200"),
+    (Start, 2, "volume import NEW {dir}/image --replicas 2|3; \
+        volume attach NEW --node k1 --transport {transport}; snapshot create NEW@young; scatter NEW 0 300; \
+        snapshot create NEW@aged; scatter NEW 1 100"),
     (Io, 4, "write ATTACHED OFFSET 1|8|64|700"),
     (Io, 1, "discard ATTACHED OFFSET 1|64"),
     (Io, 1, "flush ATTACHED"),

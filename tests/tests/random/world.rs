@@ -213,6 +213,15 @@ impl World {
                     _ => self.write(volume, &sectors_of(range), verb == "discard"),
                 };
             }
+            ["scatter", volume, first, count] => {
+                let (mut outcome, first) = (Outcome::Done, first.parse::<u64>()?);
+                for block in (first..).step_by(3).take(count.parse()?) {
+                    if outcome == Outcome::Done {
+                        outcome = self.write(volume, &sectors_of(block..block + 1), false)?;
+                    }
+                }
+                return Ok(outcome);
+            }
             ["flush", volume] => return self.flush(volume),
             ["read", volume] => return self.read(volume, true),
             ["damage", object, node, first, count] => {

@@ -8,6 +8,7 @@
     reason = "tests"
 )]
 
+pub(crate) mod aged;
 mod btrfs;
 mod clones;
 pub(crate) mod consistency;
@@ -17,7 +18,7 @@ pub(crate) mod damage;
 mod every_step;
 mod files;
 mod freeze;
-mod rebuild;
+pub(crate) mod rebuild;
 mod restore_placement;
 mod restored;
 mod schedules;

@@ -14,7 +14,7 @@ use stor_tests::writer::{OnLoss, Writer};
 use super::consistency::{compare_replicas, create_snapshot, delete_all_and_check_no_leaks, snapshot_files};
 
 /// Waits until a snapshot has replicas on exactly these nodes.
-pub(super) fn wait_for_snapshot_replicas(
+pub(crate) fn wait_for_snapshot_replicas(
     cluster: &Cluster,
     volume: &str,
     name: &str,

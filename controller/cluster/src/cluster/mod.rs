@@ -104,6 +104,8 @@ pub struct Cluster {
     pub(crate) unreachable_remotes: Mutex<BTreeMap<String, Instant>>,
     /// The IDs of the volumes that have a standby in another cluster, as far as the site files are being read.
     pub(crate) standbys: Mutex<BTreeSet<Uuid>>,
+    /// The last plan of a rebalance that was only shown, and until when it is shown again.
+    pub(crate) shown_rebalance: Mutex<Option<(Instant, stor_decisions::placement::rebalance::Plan)>>,
     io_history: Mutex<IoHistory>,
     webhook_deliveries: Mutex<BTreeMap<String, WebhookDelivery>>,
     volume_index: triage::SharedIndex,
@@ -206,6 +208,7 @@ impl Cluster {
             followers: Followers::default(),
             policy,
             leases: leases::Leases::default(),
+            shown_rebalance: Mutex::default(),
             removals: removals::Removals::default(),
             user_detaches: user_detaches::UserDetaches::default(),
             unreachable_remotes: Mutex::default(),

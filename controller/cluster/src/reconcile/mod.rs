@@ -57,7 +57,7 @@ use futures_util::future::BoxFuture;
 use crate::cluster::Cluster;
 use crate::operations::evacuation_plan::{failures, plan_evacuation};
 pub use driver::run_lane;
-pub use rebalance::plan_rebalance;
+pub use rebalance::{plan_rebalance, show_rebalance};
 pub use task::{Lane, Pass, Task, Trigger};
 
 /// Maximum number of proposals in one pass. The rest follow in the next pass.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use stor_catalogue::class::{self, StoredClassSpec};
 use stor_catalogue::replica::PlaceReplica;
@@ -9,9 +10,14 @@ use stor_catalogue::volume::{self, VolumeFilter};
 use stor_catalogue::{Action, cluster, node, pool};
 use stor_decisions::placement;
 use stor_decisions::placement::rebalance::{self, Plan};
+use stor_host::lock;
 
 use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError, ReadView};
+
+/// A plan reads every volume, and an open console asks for it every few seconds. From this many volumes on, it is
+/// therefore shown for this long for each volume, which limits the planning to about 1 % of a core.
+const PLAN_REUSE: (u64, Duration) = (200, Duration::from_millis(10));
 
 /// The task that advances the rebalance.
 pub(super) struct Rebalance;
@@ -46,6 +52,26 @@ pub async fn plan_rebalance(view: &mut ReadView, limit: usize) -> Result<Plan, C
         &view.observations,
         limit,
     ))
+}
+
+/// Like [`plan_rebalance`], for display. The plan of a large cluster may be some seconds old, unless a rebalance runs.
+pub async fn show_rebalance(
+    cluster: &Cluster,
+    view: &mut ReadView,
+    limit: usize,
+) -> Result<Plan, ClusterError> {
+    let is_running = cluster::rebalance(view.rows()).await?.is_some();
+    let shown = lock(&cluster.shown_rebalance).clone();
+    if let Some((_, plan)) = shown.filter(|(until, _)| !is_running && Instant::now() < *until) {
+        return Ok(plan);
+    }
+    let (plan, (volumes, _)) = (
+        plan_rebalance(view, limit).await?,
+        volume::counts(view.rows()).await?,
+    );
+    let until = Instant::now() + PLAN_REUSE.1 * u32::try_from(volumes).unwrap_or(u32::MAX);
+    *lock(&cluster.shown_rebalance) = (!is_running && volumes >= PLAN_REUSE.0).then(|| (until, plan.clone()));
+    Ok(plan)
 }
 
 /// Loads what a planner of moves needs besides the volumes.

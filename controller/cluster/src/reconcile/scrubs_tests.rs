@@ -48,6 +48,7 @@ fn scrub(phase: ScrubPhase, started: &str) -> Scrub {
         unreadable: 0,
         inherited: Some(0),
         accept: false,
+        snapshot_run: 0,
         last_copy: 0,
         repaired_snapshots: 0,
         unverified_snapshots: 0,

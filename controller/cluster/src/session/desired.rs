@@ -78,6 +78,7 @@ pub(super) async fn load_volumes(
     let addresses = data_addresses(conn, &peers).await?;
     let mut desired = desired(node, row.desired, pools, &volumes, &addresses);
     add_initial_data(conn, &mut desired, node, &volumes).await?;
+    super::sharing::add_relatives(conn, &mut desired, &volumes).await?;
     super::engine_changes::add(conn, &mut desired, node).await?;
     super::targets::add(conn, &mut desired, node, &volumes).await?;
     desired.replicas.extend(tombstones.iter().map(removal));
@@ -215,10 +216,9 @@ fn add_snapshots(
                 delete: copy.phase == SnapshotReplicaPhase::Deleting,
                 rebuild: (is_new && may_rebuild).then(|| others(one, *replica, addresses, issuer)),
                 repair: check.map(|_| others(one, *replica, addresses, issuer)),
-                verify: check.map(|check| proto::SnapshotVerification {
-                    run: check.run,
-                    rate: check.rate,
-                }),
+                verify: volume
+                    .zip(check)
+                    .map(|(volume, check)| super::sharing::verification(volume, check, copy)),
                 damage_recorded: check.is_some_and(|check| check.state.loss().is_some()),
                 checksums: volume.is_some_and(|volume| volume.has_checksums()),
                 size_bytes: one.size,
@@ -364,6 +364,7 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
                     && member.state == SyncState::InSync,
                 delete: location.phase == ReplicaPhase::Deleting,
                 source: None,
+                relative: None,
                 awaits_data: false,
                 // A possibly stale row may be older than a change of the setting, or than a rekey.
                 checksums: (volume.checksums.is_some() && !volume.maybe_stale)
@@ -391,6 +392,7 @@ fn removal(tombstone: &Tombstone) -> proto::Replica {
         in_sync: false,
         delete: !tombstone.held,
         source: None,
+        relative: None,
         awaits_data: false,
         format: None,
         checksums: None,

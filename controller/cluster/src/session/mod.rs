@@ -17,6 +17,7 @@ mod limits;
 pub(crate) mod notify;
 mod publisher;
 mod request_limit;
+mod sharing;
 pub(crate) mod snapshot_sources;
 mod status;
 mod targets;

@@ -18,7 +18,7 @@ use crate::properties::{Change, Initial, Scope, TWO_PRIMARIES};
 use crate::reply::{Code, Entry, Error, Object, Reply, Result};
 
 pub(super) async fn list(client: &Client, input: &Input<'_>) -> Result<Reply> {
-    let definitions = Definition::all(client, &input.names("resource_definitions")).await?;
+    let definitions = Definition::first(client, &input.names("resource_definitions"), input.needed()).await?;
     let (groups, with_volumes) = (Group::all(client).await?, input.is_set("with_volume_definitions"));
     Ok(Reply::list(input.select(
         definitions.iter().map(|one| one.to_json(&groups, with_volumes)),

@@ -12,19 +12,28 @@ use crate::reply::{Code, Error, Reply, Result};
 
 /// Lists the resources of one definition, or of all.
 pub(super) async fn resources(client: &Client, name: Option<&str>, input: &Input<'_>) -> Result<Reply> {
-    let definitions = match name {
-        Some(name) => vec![Definition::get(client, name).await?],
-        None => Definition::all(client, &input.names("resources")).await?,
-    };
     let inventory = Inventory::load(client).await?;
     let (nodes, pools) = (input.names("nodes"), input.names("storage_pools"));
-    let all = definitions
-        .iter()
-        .flat_map(|definition| Resource::existing(definition, &inventory));
-    let wanted = all.filter(|resource| nodes.matches(resource.node) && pools.matches(resource.pool_key()));
-    Ok(Reply::list(
-        input.select(wanted.map(|resource| resource.to_json(&inventory))),
-    ))
+    // Most definitions have a resource that is wanted, so the first ones usually fill the page.
+    let mut count = input.needed();
+    loop {
+        let definitions = match name {
+            Some(name) => vec![Definition::get(client, name).await?],
+            None => Definition::first(client, &input.names("resources"), count).await?,
+        };
+        let all = definitions
+            .iter()
+            .flat_map(|definition| Resource::existing(definition, &inventory));
+        let wanted: Vec<_> = all
+            .filter(|resource| nodes.matches(resource.node) && pools.matches(resource.pool_key()))
+            .collect();
+        if wanted.len() >= count || definitions.len() < count {
+            return Ok(Reply::list(
+                input.select(wanted.iter().map(|resource| resource.to_json(&inventory))),
+            ));
+        }
+        count = usize::MAX;
+    }
 }
 
 pub(super) async fn resource(client: &Client, name: &str, node: &str) -> Result<Reply> {

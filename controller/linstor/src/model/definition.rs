@@ -101,11 +101,19 @@ impl Definition {
 
     /// The definitions with the given names, sorted.
     pub(crate) async fn all(client: &Client, names: &Names) -> Result<Vec<Self>> {
+        Self::first(client, names, usize::MAX).await
+    }
+
+    /// The first `count` of [`Self::all`]. Without names, it loads no other volumes.
+    pub(crate) async fn first(client: &Client, names: &Names, count: usize) -> Result<Vec<Self>> {
         if let Some(name) = names.single() {
             return Ok(Vec::from_iter(Self::find(client, name).await?));
         }
         let mut records = client.records().await?;
-        let volumes: Vec<Volume> = client.api.list("/volumes").await?;
+        let volumes: Vec<Volume> = client
+            .api
+            .list_first::<Volume, _>("/volumes", if names.is_any() { count } else { usize::MAX })
+            .await?;
         let join = |volume: Volume| Self {
             key: volume.name.clone(),
             record: records.remove(&volume.name).unwrap_or_default(),
@@ -119,6 +127,7 @@ impl Definition {
         }));
         all.retain(|definition| names.matches(&definition.key));
         all.sort_by(|a, b| a.key.cmp(&b.key));
+        all.truncate(count);
         Ok(all)
     }
 

@@ -7,10 +7,10 @@ use stor_api::maintenance::{Rebalance, RebalanceSpec, ReplicaMove};
 use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::{Action, cluster};
-use stor_cluster::cluster::Context;
+use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::{Done, Draft, submit};
 use stor_cluster::reconcile;
-use stor_decisions::placement::rebalance::Move;
+use stor_decisions::placement::rebalance::{Move, Plan};
 
 use crate::extract::{Body, MutationOptions, NoParams, Params};
 use crate::problem::Failure;
@@ -27,7 +27,9 @@ const MAX_LISTED_MOVES: usize = 1000;
 #[utoipa::path(get, path = "/api/v1/rebalance", operation_id = "rebalance_get", tag = "pools",
     responses((status = 200, body = Rebalance), (status = "default", body = Problem)))]
 pub(super) async fn get(Extension(ctx): Extension<Context>, _: Params<NoParams>) -> HandlerResult {
-    Ok(Json(state(&ctx).await?).into_response())
+    let mut view = ctx.read_view().await?;
+    let plan = reconcile::show_rebalance(ctx.cluster(), &mut view, MAX_LISTED_MOVES).await?;
+    Ok(Json(describe(&mut view, plan).await?).into_response())
 }
 
 /// Start a rebalance, which evens out pool usage by moving a few replicas at a time. The number of in-sync
@@ -93,6 +95,10 @@ pub(super) async fn cancel(
 async fn state(ctx: &Context) -> Result<Rebalance, Failure> {
     let mut view = ctx.read_view().await?;
     let plan = reconcile::plan_rebalance(&mut view, MAX_LISTED_MOVES).await?;
+    describe(&mut view, plan).await
+}
+
+async fn describe(view: &mut ReadView, plan: Plan) -> Result<Rebalance, Failure> {
     Ok(Rebalance {
         running: cluster::rebalance(view.rows()).await?.is_some(),
         moving: plan.moving.into_iter().map(to_api).collect(),

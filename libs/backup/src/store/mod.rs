@@ -57,7 +57,14 @@ pub(crate) struct Object {
     pub(crate) modified: SystemTime,
 }
 
+/// The size and the modification time of an object. They change when it is replaced.
+pub(crate) type Stamp = (u64, SystemTime);
+
 impl Object {
+    pub(crate) fn stamp(&self) -> Stamp {
+        (self.size, self.modified)
+    }
+
     pub(crate) fn is_expired(&self) -> bool {
         self.modified.elapsed().is_ok_and(|age| age > EXPIRY)
     }

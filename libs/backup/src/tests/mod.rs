@@ -5,6 +5,7 @@ mod concurrency;
 mod cost;
 mod damage;
 pub(crate) mod harness;
+mod inventory;
 mod listings;
 mod model;
 pub(crate) mod overwrite;

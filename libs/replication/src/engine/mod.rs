@@ -275,7 +275,7 @@ impl<P: Payload> Engine<P> {
 
     /// Returns the number of incomplete client requests. Each part of an unaligned request counts as one.
     pub fn in_flight(&self) -> usize {
-        self.incomplete_ios().count() + self.backlog.len()
+        self.incomplete_ios().count() + self.backlog.len() + self.splits.followers()
     }
 
     /// Returns the number of bytes that may differ between in-sync replicas and still need repair.
@@ -326,6 +326,7 @@ impl<P: Payload> Engine<P> {
             Event::Stop => self.begin_stop(now),
             Event::Tick => self.needs_advance |= now >= self.advance_at,
         }
+        self.start_followers(now, out);
         self.poll_snapshot(now, out);
         self.poll_confirmation(now, out);
         self.poll_scrub(now, out);
@@ -334,6 +335,7 @@ impl<P: Payload> Engine<P> {
             self.needs_advance = false;
             self.advance(now, out);
         }
+        self.start_followers(now, out);
     }
 
     /// Runs the timer-driven work, and the work that follows from a change of links, views or maps.

@@ -7,7 +7,7 @@ use super::table::{CacheBudget, FrozenTable, Replayed, Table};
 use super::verify::Outcome;
 use super::{Command, DiskError, Replica};
 use crate::body::Payload;
-use crate::checksum::Mode;
+use crate::checksum::{Mode, PAGE_SPAN};
 use crate::log_bounds::LogBounds;
 use crate::range::{ByteRange, REGION, SECTOR};
 use crate::sector_runs::SectorRuns;
@@ -137,6 +137,18 @@ impl<P: Payload> Replica<P> {
             self.checksums.unlisted_at = self.maps.generation();
         }
         self.maps.stored(self.checksums.unlisted_at)
+    }
+
+    /// Returns whether the table confirms that `range` holds only zeroes, and no damage is known.
+    pub(super) fn is_never_written(&self, range: ByteRange) -> bool {
+        let Some((table, maps)) = self.checksums.table.as_ref().zip(self.maps.table_maps()) else {
+            return false;
+        };
+        self.superblock.damaged == SectorRuns::default()
+            && !maps.unconfirmed.any(range.regions())
+            && range
+                .units(PAGE_SPAN)
+                .all(|index| table.is_blank(index, &self.maps))
     }
 
     /// Returns the flags that tell the engine about the table.

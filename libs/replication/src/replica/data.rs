@@ -39,6 +39,7 @@ impl<P: Payload> Replica<P> {
             Kind::Read | Kind::Extents | Kind::Digest | Kind::Survey => self.read(now, conn, header, out),
             Kind::Confirm => self.confirm(now, conn, header, body.bytes(), out),
             Kind::Flush => self.disk_action(now, conn, header, DiskAction::Flush, out),
+            Kind::Zero if self.changes_nothing(&header) => self.write(now, conn, header, body, out),
             Kind::Write | Kind::Zero => {
                 let is_resync = self.session.as_ref().is_some_and(|session| !session.member);
                 let skip_dirty_bit = mutation!(WriteBeforeBit) || (mutation!(CopyWithoutBit) && is_resync);
@@ -69,12 +70,29 @@ impl<P: Payload> Replica<P> {
             | Kind::CopyDigests
             | Kind::CopyInspect
             | Kind::CopySkipHole
+            | Kind::CopyChanges
+            | Kind::CopyGather
             | Kind::Echo
             | Kind::Secondary
             | Kind::Serve => {
                 reply(out, conn, &header, Status::Invalid);
             }
         }
+    }
+
+    /// Returns whether a `Zero` is for a range that durably reads as zeroes, and in which no replica lags behind. It needs
+    /// no dirty bits, which would cost `mkfs` a page write for every few requests.
+    //= docs/dev/replication.md#R7
+    fn changes_nothing(&self, header: &Header) -> bool {
+        let (range, is_member) = (
+            header.range(),
+            self.session.as_ref().is_some_and(|session| session.member),
+        );
+        is_member
+            && header.flags & flags::DAMAGED == 0
+            && self.superblock.maps.iter().all(Option::is_none)
+            && !self.maps.dirty().any(range.regions())
+            && self.is_never_written(range)
     }
 
     /// Submits a request that changes nothing to the disk.

@@ -42,6 +42,8 @@ pub const VERSION: u8 = 1;
 /// An unknown kind, flag or status closes the connection, so each new one needs a bit and is sent only to a peer
 /// that has announced it.
 pub const FEATURES: u16 = 0x200f;
+/// The feature bit for [`Kind::CopyChanges`] and [`Kind::CopyGather`], which the previous release lacks.
+pub const SNAPSHOT_CHANGES: u16 = 0x4000;
 /// Maximum payload size in bytes, equal to the largest write.
 pub const MAX_PAYLOAD: u32 = MAX_REQUEST;
 /// Response payload for a [`Kind::Snapshot`] whose content is fixed but not yet completely copied.
@@ -150,6 +152,13 @@ codes!(
         /// Reads `length` bytes at `offset` of the opened snapshot replica, even if they are damaged. The response
         /// carries the data, and then one [`crate::checksum::Verdict`] byte for each sector.
         CopyInspect = 28,
+        /// Asks where in `length` bytes at `offset` the opened snapshot replica may differ from a base. The payload is the
+        /// ID of another snapshot, or zeroes for the volume. The response carries [`crate::extents`] for the range or a
+        /// prefix of it, whose holes are the same in the base.
+        CopyChanges = 29,
+        /// Reads parts of `length` bytes at `offset` of the opened snapshot replica: the data of the [`crate::extents`] in
+        /// the payload. The response carries them, after a hash of [`DIGEST`] bytes of the whole range's checksums.
+        CopyGather = 30,
         /// Sent by a secondary attachment to have this node relay its requests to the primary engine, which
         /// keeps a connection to the node (H5). `offset` is the process number and `op` the attempt number;
         /// both increase. The payload is a token for forwarding.
@@ -238,7 +247,8 @@ pub mod flags {
     /// In a response: the replica has unconfirmed regions (K7).
     pub const UNCONFIRMED: u16 = 64;
     /// In the response to a `Read`: all sectors match their entries. With `MediaError`: the request was for one
-    /// sector of a confirmed region, and `offset` is its entry. For `CopyDigests`: treat unverified data as damaged.
+    /// sector of a confirmed region, and `offset` is its entry. For `CopyDigests` and `CopyGather`: treat unverified data
+    /// as damaged.
     pub const VERIFIED: u16 = 128;
     /// In the response to a `Read`: another replica should be asked too (K5).
     pub const UNVERIFIED: u16 = 256;
@@ -372,7 +382,7 @@ impl Header {
             payload: U32::new(payload),
             replica: U32::new(self.replica.0),
             status: U16::new(self.status as u16),
-            features: U16::new(FEATURES),
+            features: U16::new(FEATURES | SNAPSHOT_CHANGES),
             payload_crc: U32::new(payload_crc),
             header_crc: U32::ZERO,
         };
@@ -525,7 +535,10 @@ impl Framed {
                 u64::from(self.payload) == u64::from(data) + u64::from(data) / SECTOR
             }
             (Kind::Echo, false) => self.payload.max(header.length) <= MAX_ECHO,
-            (Kind::Extents, true) => self.payload as usize <= MAX_EXTENTS * EXTENT_SIZE,
+            (Kind::CopyGather, true) => self.payload as usize <= data as usize + DIGEST,
+            (Kind::Extents | Kind::CopyChanges, true) | (Kind::CopyGather, false) => {
+                self.payload as usize <= MAX_EXTENTS * EXTENT_SIZE
+            }
             (Kind::Digest, true) => self.payload as usize <= digest::MAX_RESPONSE_SIZE,
             (Kind::Snapshot, true) => self.payload as usize <= SNAPSHOT_STARTED.len(),
             (
@@ -562,7 +575,7 @@ impl Framed {
             ) => self.payload == 0,
             (Kind::Open | Kind::Secondary | Kind::Serve, false) => self.payload <= MAX_TOKEN_SIZE,
             (Kind::OpenCopy, false) => (SNAPSHOT_ID..=SNAPSHOT_ID + MAX_TOKEN_SIZE).contains(&self.payload),
-            (Kind::MaySnapshot | Kind::Snapshot, false) => self.payload == SNAPSHOT_ID,
+            (Kind::MaySnapshot | Kind::Snapshot | Kind::CopyChanges, false) => self.payload == SNAPSHOT_ID,
             (Kind::Open | Kind::GetMap | Kind::CopyDigests | Kind::Survey, true)
             | (
                 Kind::GetMap | Kind::StoreView | Kind::Clean | Kind::ClearMap | Kind::PutMap | Kind::Confirm,
@@ -593,6 +606,11 @@ pub const MAX_CONTROL: u32 = 1 << 20;
 /// Computes the CRC32C (Castagnoli) that is used on the wire and in metadata pages.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     u32::try_from(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes) & 0xffff_ffff).unwrap_or_default()
+}
+
+/// Returns whether the sender of a header has the feature `bit`.
+pub fn announces(header: &[u8; HEADER], bit: u16) -> bool {
+    Raw::ref_from_bytes(header).is_ok_and(|raw| raw.features.get() & bit != 0)
 }
 
 fn header_crc(raw: &Raw) -> u32 {

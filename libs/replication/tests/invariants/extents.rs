@@ -191,3 +191,22 @@ fn replica_rejects_extent_query_with_invalid_range() {
         assert!(disk(&out).is_empty());
     }
 }
+
+#[test]
+fn parts_survive_their_encoding_up_to_the_limit_of_a_list() {
+    use stor_replication::extents::{MAX_EXTENTS, decode_parts, encode_parts};
+
+    let mut rng = crate::simulation::rng::Rng::new(1);
+    for _ in 0..200 {
+        let (mut parts, mut at) = (Vec::new(), 4096 * (1 + rng.index(2) as u64));
+        for _ in 0..rng.index(3000) {
+            parts.push(ByteRange::new(at, 4096 * (1 + rng.index(4) as u64)));
+            at += 4096 * (5 + rng.index(4) as u64);
+        }
+        let range = ByteRange::new(4096, at);
+        let (decoded, end) = decode_parts(&encode_parts(range, &parts), range).unwrap();
+        assert!(end == range.end() || decoded.len() >= MAX_EXTENTS / 2);
+        parts.retain(|part| part.offset < end);
+        assert_eq!(decoded, parts);
+    }
+}

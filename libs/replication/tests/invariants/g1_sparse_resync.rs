@@ -228,3 +228,17 @@ fn writes_wait_for_the_query_to_the_target() {
     );
     assert!(rig.waiting(Kind::Write).is_empty());
 }
+
+#[test]
+fn holes_within_blocks_need_no_further_query() {
+    let (mut rig, query) = with_pending_query();
+    let scattered = [extent(4096, false), extent(BLOCK - 4096, true)].repeat(8);
+    respond_extents(
+        &mut rig,
+        &query,
+        &[&scattered[..], &[extent(REGION, true)]].concat(),
+    );
+    rig.run_if(10, |sent| sent.header.kind != Kind::Extents);
+    let mut queries = rig.sent.iter().filter(|sent| sent.header.kind == Kind::Extents);
+    assert_eq!(queries.next().map(|sent| sent.header.offset), Some(8 * BLOCK));
+}

@@ -215,3 +215,45 @@ fn fencing_fails_a_half_done_request() {
     rig.step(Event::Row(row));
     assert_eq!(Vec::from_iter(rig.done), [(1, Err(IoError::Fenced))]);
 }
+
+#[test]
+fn sequential_unaligned_writes_start_together() {
+    let mut rig = serving();
+    for index in 0..5 {
+        rig.write(1 + index, sectors(1 + 8 * index, 8));
+    }
+    assert_eq!(
+        requests(&rig, A),
+        [(Kind::Read, block(0)), (Kind::Read, block(1))]
+    );
+    for _ in 0..2 {
+        supply(&mut rig, A, OLD);
+        acknowledge(&mut rig);
+    }
+    assert!(rig.is_done(1) && !rig.is_done(2));
+    let middle = (Kind::Write, sectors(16, 24));
+    assert_eq!(
+        requests(&rig, A),
+        [(Kind::Read, block(1)), middle, (Kind::Read, block(5))]
+    );
+    rig.run(10);
+    assert!((2..=5).all(|io| rig.done[&io] == Ok(None)));
+}
+
+#[test]
+fn no_request_passes_a_write_that_follows_another() {
+    let mut rig = serving();
+    rig.write(1, sectors(1, 8));
+    rig.write(2, sectors(9, 24));
+    assert_eq!(rig.waiting(Kind::Write), []);
+    rig.read(3, block(2));
+    let for_block = |(_, range): &(Kind, ByteRange)| range.overlaps(block(2));
+    let started: Vec<_> = [A, B]
+        .iter()
+        .flat_map(|replica| requests(&rig, *replica))
+        .filter(for_block)
+        .collect();
+    assert_eq!(started, [(Kind::Write, sectors(16, 16)); 2]);
+    rig.run(10);
+    assert!((1..=3).all(|io| rig.is_done(io)));
+}

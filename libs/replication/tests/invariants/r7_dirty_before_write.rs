@@ -9,6 +9,7 @@ use stor_replication::replica::DiskError;
 use stor_replication::wire::{Kind, Status, flags};
 
 use super::bench::{A, B, Bench, Rig, Sent, block, disk, pages, row, status, view};
+use super::stack::written;
 
 #[test]
 fn first_write_to_a_region_waits_for_its_dirty_bit() {
@@ -265,4 +266,14 @@ fn region_stays_dirty_until_its_repair_finishes() {
         }
     }
     assert_eq!(rig.waiting(Kind::Clean), [A, B]);
+}
+
+#[test]
+fn discard_needs_a_dirty_bit_only_where_data_was_written() {
+    let mut stack = written(&[A, B]);
+    for (region, is_marked) in [(8, false), (0, true)] {
+        let (range, discard, fua) = (ByteRange::new(region << 20, 1 << 20), true, false);
+        stack.submit(Request::Zero { range, discard, fua }).unwrap();
+        assert_eq!(stack.node(A).disk.stored_dirty.get(region), is_marked);
+    }
 }

@@ -45,6 +45,11 @@ impl Blocks {
             .chain(only)
     }
 
+    /// Returns whether a block is zeroes, and stays so after a power loss.
+    pub(crate) fn is_always_zero(&self, block: usize) -> bool {
+        self.versions(block).all(|content| content == 0)
+    }
+
     /// Iterates over the blocks that have more than one possible version.
     pub(crate) fn unflushed(&self) -> impl Iterator<Item = usize> {
         self.unflushed.keys().copied()

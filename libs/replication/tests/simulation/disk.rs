@@ -162,7 +162,9 @@ impl Disk {
     /// Returns an unflushed block in a region whose stored dirty bit is clear, if one exists.
     pub(crate) fn unflushed_and_clean(&self) -> Option<usize> {
         let is_dirty = |block: usize| self.stored_dirty.get((block as u64 * BLOCK) >> 20);
-        self.blocks.unflushed().find(|block| !is_dirty(*block))
+        self.blocks
+            .unflushed()
+            .find(|block| !is_dirty(*block) && !self.blocks.is_always_zero(*block))
     }
 
     pub(crate) fn begin(&mut self, op: u64, action: DiskAction<Data>) {

@@ -266,12 +266,14 @@ impl World {
         };
         let mut regions = range.offset >> 20..=(range.end() - 1) >> 20;
         let marked = regions.all(|region| disk.stored_dirty.get(region));
+        let is_zero = |block: u64| disk.blocks.is_always_zero(usize::try_from(block).unwrap());
+        let changes_nothing = matches!(action, DiskAction::Zero { .. }) && range.blocks().all(is_zero);
         if epoch < promised {
             self.violate(format!(
                 "n{node}: a write of epoch {epoch} started after the promise for epoch {promised}"
             ));
         }
-        if !marked {
+        if !marked && !changes_nothing {
             self.violate(format!(
                 "n{node}: a write to {range} started before its dirty bit was durable"
             ));

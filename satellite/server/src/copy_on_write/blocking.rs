@@ -7,14 +7,18 @@ use std::path::Path;
 use stor_device::file;
 use stor_replication::extents::MAX_EXTENTS;
 use stor_replication::range::ByteRange;
+use stor_satellite_control::failpoint;
 use stor_satellite_storage::pool::data::ReplicaData;
 use stor_satellite_storage::pool::file::snapshot::RESERVE_DIVISOR;
+use stor_satellite_storage::pool::sharing::STEP_INTERVAL;
 
 use super::pending_blocks::UNIT;
 use super::{HOLE_SCAN_BYTES, HoleScan};
 
 /// Maximum length of the leading hole that one scan skips. The data thread clears a bit for each unit of it.
 const MAX_SKIP_BYTES: u64 = 64 << 30;
+/// Maximum length of a step. The data thread claims each unit of it.
+const MAX_STEP_BYTES: u64 = 1 << 30;
 
 /// Truncates the file of an aborted snapshot.
 pub(crate) fn truncate(mut data: ReplicaData) {
@@ -25,11 +29,30 @@ pub(crate) fn truncate(mut data: ReplicaData) {
     }
 }
 
+/// The start of the next part of the data file that may have data.
+fn next_data(data: &ReplicaData, from: u64) -> u64 {
+    (data.skip_hole(from).min(from + MAX_SKIP_BYTES) / UNIT * UNIT).max(from)
+}
+
+/// Finds the next part of the data file that a snapshot shares at once.
+pub(crate) fn find_step(data: &ReplicaData, from: u64, rests: bool) -> HoleScan {
+    if rests {
+        std::thread::sleep(STEP_INTERVAL);
+    }
+    failpoint::point("copy-step");
+    let start = next_data(data, from);
+    HoleScan {
+        holes: vec![ByteRange::new(from, start - from)],
+        end: data.step_end(ByteRange::new(start, MAX_STEP_BYTES)),
+        has_space: true,
+    }
+}
+
 /// Scans the next part of the data file for holes, and checks the pool's free space.
 pub(crate) fn scan_holes(data: &ReplicaData, from: u64, snapshot_path: &Path) -> io::Result<HoleScan> {
     let space = file::space(snapshot_path.parent().unwrap_or(Path::new("/")))?;
     let size = data.file_len()?;
-    let start = (data.skip_hole(from).min(from + MAX_SKIP_BYTES) / UNIT * UNIT).max(from);
+    let start = next_data(data, from);
     let end = (start + HOLE_SCAN_BYTES).min(size);
     let mut at = start;
     let mut holes = vec![ByteRange::new(from, start - from)];

@@ -1,5 +1,5 @@
-//! Copy-on-write snapshots for pools without reflink. A snapshot starts while writes are quiesced, and its
-//! data is copied afterwards.
+//! Copy-on-write snapshots in file pools. A snapshot starts while writes are quiesced, and its data is copied
+//! afterwards. With reflink, a copy shares the blocks, in [steps](stor_satellite_storage::pool::sharing).
 //!
 //! ```text
 //!   started ---> scanned, copied in parts ---> complete ---> flushed and renamed
@@ -29,7 +29,7 @@ use stor_replication::replica::DiskAction;
 use stor_replication::time::Time;
 use stor_satellite_network::payload::Data;
 use stor_satellite_storage::pool::data::ReplicaData;
-use stor_satellite_storage::pool::file::snapshot::EmptySnapshot;
+use stor_satellite_storage::pool::file::snapshot::{EmptySnapshot, Fill};
 use stor_satellite_storage::pool::registered::RegisteredData;
 
 use pending_blocks::{PendingBlocks, UNIT};
@@ -69,10 +69,12 @@ pub(crate) struct CowSnapshot {
     pub(crate) to: RegisteredData,
     path: PathBuf,
     pending: PendingBlocks,
-    /// The bytes allocated to the replica when the snapshot started. `written` counts the bytes written to
-    /// the snapshot since then.
-    allocated: u64,
+    fill: Fill,
+    /// The bytes that were written to the snapshot.
     written: u64,
+    /// The claimed ranges that wait to be shared, and whether others are being shared. Two tasks would only take turns.
+    to_share: Vec<ByteRange>,
+    is_sharing: bool,
     /// The offset up to which the data file has been scanned for holes.
     scanned_to: u64,
     background: Background,
@@ -101,6 +103,8 @@ pub(crate) struct CowSnapshots {
     truncating: usize,
     /// When the replica's transfers last waited for their turns.
     waited_turn: Time,
+    /// Whether the replica has had a request since the last scan started.
+    is_in_use: bool,
     last: u64,
 }
 
@@ -131,6 +135,19 @@ pub(crate) enum CowTask {
         from: u64,
         data: RegisteredData,
         path: PathBuf,
+    },
+    /// Finds the next step of a snapshot that shares blocks. It `rests` first, so that requests get their turn.
+    FindStep {
+        number: u64,
+        from: u64,
+        data: RegisteredData,
+        rests: bool,
+    },
+    Share {
+        number: u64,
+        ranges: Vec<ByteRange>,
+        data: RegisteredData,
+        to: RegisteredData,
     },
     Finalize {
         number: u64,
@@ -176,9 +193,15 @@ impl CowSnapshots {
         !self.all.is_empty() || !self.waiting.is_empty()
     }
 
+    /// Whether a write waits for ranges that [`CowSnapshots::next_work`] has not returned yet.
+    pub(crate) fn has_ranges_to_share(&self) -> bool {
+        self.all.iter().any(|cow| !cow.to_share.is_empty())
+    }
+
     /// Queues a write if it would change data that is not copied yet. Returns the ranges to read for it now, and
     /// its action if it need not wait.
     pub(crate) fn hold(&mut self, write: WaitingWrite) -> (Reads, Option<DiskAction<Data>>) {
+        self.is_in_use = true;
         let Some(range) = modified_range(&write.action) else {
             return (Vec::new(), Some(write.action));
         };
@@ -230,6 +253,8 @@ impl CowSnapshots {
                     to: cow.to,
                     path,
                 });
+            } else if cow.fill == Fill::Share {
+                tasks.extend(cow.next_step(data, &mut self.is_in_use));
             } else if !idle {
             } else if let Some(run) = cow.pending.next(cow.scanned_to) {
                 cow.background = Background::Copying(run);
@@ -243,6 +268,19 @@ impl CowSnapshots {
                     path: cow.path.clone(),
                 });
             }
+        }
+        for cow in self
+            .all
+            .iter_mut()
+            .filter(|cow| !cow.is_sharing && !cow.to_share.is_empty())
+        {
+            cow.is_sharing = true;
+            tasks.push(CowTask::Share {
+                number: cow.number,
+                ranges: std::mem::take(&mut cow.to_share),
+                data,
+                to: cow.to,
+            });
         }
         (tasks, reads)
     }
@@ -268,7 +306,10 @@ impl CowSnapshots {
             let max_bytes = MAX_IN_FLIGHT_BYTES.saturating_sub(in_flight).max(min_bytes);
             for run in cow.pending.claim(range, max_bytes) {
                 in_flight += run.len;
-                runs.push((cow.number, run));
+                match cow.fill {
+                    Fill::Share => cow.to_share.push(run),
+                    Fill::Copy { .. } => runs.push((cow.number, run)),
+                }
             }
             holds |= cow.pending.holds(range);
         }
@@ -329,8 +370,10 @@ impl CowSnapshots {
             to,
             path: new.file.path,
             pending: new.pending,
-            allocated: new.file.allocated,
+            fill: new.file.fill,
             written: 0,
+            to_share: Vec::new(),
+            is_sharing: false,
             scanned_to: 0,
             background: Background::Idle,
             reported_percent: 0,
@@ -368,6 +411,32 @@ impl CowSnapshots {
 }
 
 impl CowSnapshot {
+    /// Claims the step that was found, or returns the task that finds the next. Waiting writes do not stop it, because
+    /// scattered ones would always be waiting.
+    fn next_step(&mut self, data: RegisteredData, is_in_use: &mut bool) -> Option<CowTask> {
+        while let Some(run) = self.pending.next(self.scanned_to) {
+            self.background = Background::Copying(run);
+            self.to_share.push(run);
+        }
+        (self.background == Background::Idle && self.scanned_to < self.pending.size()).then(|| {
+            self.background = Background::Scanning;
+            CowTask::FindStep {
+                number: self.number,
+                from: self.scanned_to,
+                data,
+                rests: std::mem::take(is_in_use),
+            }
+        })
+    }
+
+    /// Records that the snapshot shares these ranges.
+    pub(crate) fn shared(&mut self, ranges: &[ByteRange]) {
+        self.is_sharing = false;
+        for range in ranges {
+            self.copied(*range, false);
+        }
+    }
+
     /// Records that a range is in the snapshot. `written` is false for zeroes, which take no space.
     pub(crate) fn copied(&mut self, range: ByteRange, written: bool) {
         self.pending.copied(range);
@@ -396,9 +465,13 @@ impl CowSnapshot {
     /// The bytes that the snapshot may still allocate. Holes are not copied but are known only after the
     /// scan, so the replica's allocation bounds the estimate.
     fn reserved(&self) -> u64 {
-        self.pending
-            .remaining()
-            .min(self.allocated.saturating_sub(self.written))
+        match self.fill {
+            Fill::Share => 0,
+            Fill::Copy { allocated } => self
+                .pending
+                .remaining()
+                .min(allocated.saturating_sub(self.written)),
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use stor_replication::digest::{self, Digests};
 use stor_replication::extents::Extent;
 use stor_replication::ids::{ConnId, SnapshotId};
 use stor_replication::pool_queue::{Lane, Request};
+use stor_replication::range::ByteRange;
 use stor_replication::replica::{DiskError, Event, SnapshotError, SnapshotProgress};
 use stor_replication::wire::Header;
 use stor_satellite_network::payload::Data;
@@ -46,6 +47,10 @@ pub(super) enum TaskResult {
     Snapshot(SnapshotId, Result<Option<NewCowSnapshot>, SnapshotError>),
     /// The result of scanning part of a replica for holes, for a copy-on-write snapshot.
     HolesScanned(u64, io::Result<HoleScan>),
+    /// The ranges that a copy-on-write snapshot now shares with its replica.
+    Shared(u64, io::Result<Vec<ByteRange>>),
+    /// The result of a write that shares blocks with the replica's relative.
+    WriteShared(u64, io::Result<()>),
     /// The result of flushing and renaming a complete copy-on-write snapshot.
     Finalized(u64, io::Result<()>),
     /// The file of an aborted snapshot was truncated.
@@ -154,6 +159,8 @@ impl Loop<'_> {
                 self.holes_scanned(key, number, Err(io::ErrorKind::UnexpectedEof.into()));
             }
             TaskResult::HolesScanned(number, found) => self.holes_scanned(key, number, found),
+            TaskResult::Shared(number, ranges) => self.cow_shared(key, number, ranges),
+            TaskResult::WriteShared(op, outcome) => self.shared_write_finished(key, op, outcome),
             TaskResult::Finalized(number, outcome) => self.cow_finalized(key, number, outcome),
             TaskResult::Truncated => {
                 served.pending -= 1;

@@ -416,6 +416,7 @@ impl Loop<'_> {
             self.due.extend(deadline.map(|due| (due, key)));
         }
         self.due.extend(served.cow.write_deadline().map(|due| (due, key)));
+        let must_share = served.cow.has_ranges_to_share();
         let service_time = self.turns.service_time(served.pool_index);
         for (conn, mut header, body) in effects.responses.drain(..) {
             if let Some(time) = service_time {
@@ -436,6 +437,10 @@ impl Loop<'_> {
             self.check_free_space(key);
         }
         self.effects = effects;
+        if must_share {
+            self.advance_cow(key);
+        }
+        self.start_shared_writes(key);
         self.start_range_query(key);
         self.start_snapshot_task(key);
         self.advance_pre_sync(key);

@@ -100,6 +100,7 @@ impl Loop<'_> {
         match self.slots.get_mut(&key) {
             Some(Slot::Served(served)) => {
                 served.spec.snapshots.clone_from(&spec.snapshots);
+                served.spec.relative.clone_from(&spec.relative);
                 is_closing = served.closing;
             }
             // Retry a failed replica immediately only if its spec changed, for example if it must now be created.

@@ -28,6 +28,7 @@ mod replica;
 mod report;
 mod resync_slots;
 mod shared;
+mod shared_writes;
 mod snapshot_reads;
 #[cfg(test)]
 mod thread_tests;

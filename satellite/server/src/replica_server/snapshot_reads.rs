@@ -8,16 +8,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use stor_replication::body::Body;
-use stor_replication::ids::{ConnId, SnapshotId};
+use stor_replication::ids::{ConnId, ReplicaId, SnapshotId};
 use stor_replication::wire::{Header, Kind, SNAPSHOT_ID, Status, flags};
 use stor_satellite_network::payload::Data;
 use stor_satellite_storage::pool::data::ReplicaData;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
+use stor_satellite_storage::pool::staged::Base;
 use stor_satellite_storage::pool::store::ReplicaStore;
 use uuid::Uuid;
 
 use super::listener::Listener;
-use crate::rebuild_source::{Response, is_valid_range, open, read_range};
+use crate::rebuild_source::{Response, changes, is_valid_range, open, read_range};
 
 /// Maximum number of snapshot replicas that are read concurrently. A rejected client retries later.
 const MAX_READERS: usize = 32;
@@ -44,7 +45,12 @@ pub(super) struct ReadDone {
 pub(super) fn is_snapshot_read(kind: Kind) -> bool {
     matches!(
         kind,
-        Kind::OpenCopy | Kind::CopyDigests | Kind::CopySkipHole | Kind::CopyInspect
+        Kind::OpenCopy
+            | Kind::CopyDigests
+            | Kind::CopySkipHole
+            | Kind::CopyInspect
+            | Kind::CopyChanges
+            | Kind::CopyGather
     )
 }
 
@@ -79,7 +85,30 @@ impl Listener<'_> {
             return self.push(conn, &header.reply(Status::Invalid), Body::None);
         }
         reader.busy = true;
-        self.spawn_snapshot_read(conn, header, move || read_range(&content, &header));
+        let (key, payload) = (reader.key, body.bytes().to_vec());
+        if header.kind != Kind::CopyChanges {
+            return self.spawn_snapshot_read(conn, header, move || read_range(&content, &header, &payload));
+        }
+        let base = self.base_of(key, &payload);
+        self.spawn_snapshot_read(conn, header, move || {
+            Ok(base.map_or(Response::Damaged, |(store, base)| {
+                changes(store, key, base, range)
+            }))
+        });
+    }
+
+    /// The base that a request names, if it is in the pool of the snapshot replica `key`.
+    fn base_of(&self, key: SnapshotReplicaKey, id: &[u8]) -> Option<(ReplicaStore, Base)> {
+        let (store, id) = (self.readable_snapshots.get(&key)?, Uuid::from_slice(id).ok()?);
+        if id.is_nil() {
+            return Some((store.clone(), Base::Replica(key.0, key.2)));
+        }
+        let [first, last] = [0, u32::MAX].map(|replica| (key.0, SnapshotId(id), ReplicaId(replica)));
+        let (base, _) = self
+            .readable_snapshots
+            .range(first..=last)
+            .find(|(_, other)| *other == store)?;
+        Some((store.clone(), Base::Snapshot(*base)))
     }
 
     //= docs/dev/replication.md#R14

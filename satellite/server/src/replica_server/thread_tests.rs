@@ -84,6 +84,7 @@ impl Node {
             lineage: Lineage(Uuid::from_u128(3)),
             create: Some(true),
             source: None,
+            relative: None,
             downloaded: false,
             format: None,
             checksums: None,

@@ -55,7 +55,7 @@ impl Storage {
                 let response = match job() {
                     Ok((data, unverified)) => ChunkResponse {
                         checksum: chunk_checksum(&data).to_vec(),
-                        data,
+                        data: data.into(),
                         unverified,
                         ..ChunkResponse::default()
                     },

@@ -248,6 +248,7 @@ mod tests {
             lineage: Lineage::default(),
             action: ReplicaAction::Serve,
             source: None,
+            relative: None,
             awaits_data: false,
             format: None,
             checksums: None,

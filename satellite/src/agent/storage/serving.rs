@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use stor_replication::ids::{SnapshotId, VolumeId};
 use stor_satellite_server::replica_server::{ReplicaReport, ReplicaState, Server};
 use stor_satellite_storage::pool::backing::replica_keys;
+use stor_satellite_storage::pool::probe::SnapshotMethod;
 use stor_satellite_storage::pool::replica::ReplicaSpec;
 use stor_satellite_storage::pool::snapshots::SnapshotAction;
 use stor_satellite_storage::pool_worker::PoolReport;
@@ -71,6 +72,10 @@ impl Storage {
                 .source
                 .filter(|_| create.is_some())
                 .map(|source| (source.volume, source.snapshot, source.replica)),
+            relative: wanted
+                .relative
+                .filter(|_| report.snapshots == SnapshotMethod::Reflink)
+                .map(|relative| report.store.path_of(relative)),
             downloaded: wanted.awaits_data,
             snapshots: snapshots_with_action(&self.desired, key, SnapshotAction::Create),
             cache: report.cache,
@@ -144,7 +149,7 @@ impl Storage {
         Ok(true)
     }
 
-    /// Whether a replica is being opened or closed or a snapshot is being rebuilt, so that the status may change soon.
+    /// Whether a replica is being opened or closed or a snapshot is being filled or checked, so that the status may change soon.
     pub fn is_pending(&self) -> bool {
         let is_opening = |key: &Key| {
             self.reports
@@ -152,6 +157,7 @@ impl Storage {
                 .is_none_or(|report| report.state == ReplicaState::Opening)
         };
         self.rebuilds.any_running()
+            || self.checks.any_running()
             || self.activity.volumes().any(|volume| {
                 self.specs
                     .range(replica_keys(volume))
@@ -159,7 +165,7 @@ impl Storage {
                     || self
                         .reports
                         .range(replica_keys(volume))
-                        .any(|(key, _)| !self.specs.contains_key(key))
+                        .any(|(key, report)| !self.specs.contains_key(key) || !report.cow_progress.is_empty())
             })
     }
 

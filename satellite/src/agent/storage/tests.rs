@@ -48,6 +48,7 @@ fn desired(pool: &Path, key: Key, action: ReplicaAction) -> Desired {
         lineage: Lineage::default(),
         action,
         source: None,
+        relative: None,
         awaits_data: false,
         format: None,
         checksums: None,

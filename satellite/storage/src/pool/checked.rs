@@ -8,7 +8,7 @@ use stor_device::Buf;
 use stor_replication::checksum::{self, Verdict};
 use stor_replication::metadata_format::PAGE;
 use stor_replication::range::{ByteRange, REGION, SECTOR};
-use stor_replication::wire::crc32c;
+use stor_replication::wire::{DIGEST, crc32c};
 use thiserror::Error;
 
 use super::data::{ReplicaData, length};
@@ -69,6 +69,44 @@ impl ReplicaData {
     pub fn is_confirmed(&self, range: ByteRange) -> bool {
         self.sealed_table()
             .is_some_and(|table| !table.maps.unconfirmed.any(range.units(REGION)))
+    }
+
+    /// A hash of the table's entries for `range`. Returns `None` if the table lacks any.
+    pub fn hash_of_checksums(&self, range: ByteRange) -> Option<[u8; DIGEST]> {
+        let mut entries = Vec::new();
+        match &self.table {
+            Table::Sealed(table) if self.is_confirmed(range) => {
+                for sector in range.units(SECTOR) {
+                    entries.extend(table.entry(sector * SECTOR)?.to_le_bytes());
+                }
+            }
+            Table::Building(table) => {
+                let mut keep = |entry: u32| {
+                    entries.extend(entry.to_le_bytes());
+                    entry
+                };
+                table.update(range, &mut keep).ok()?;
+            }
+            Table::None | Table::Sealed(_) => return None,
+        }
+        Some(blake3::hash(&entries).into())
+    }
+
+    /// Whether the table's pages for a region are intact.
+    pub fn has_entries(&self, region: ByteRange) -> bool {
+        let ends = [region.offset, region.end() - SECTOR];
+        self.sealed_table()
+            .is_some_and(|table| ends.iter().all(|offset| table.entry(*offset).is_some()))
+    }
+
+    /// Whether `range` has a hole where the table has data.
+    pub fn has_lost_data(&self, range: ByteRange) -> bool {
+        let mut at = range.offset;
+        self.extents(range).iter().any(|extent| {
+            let part = ByteRange::new(at, extent.length.into());
+            at = part.end();
+            extent.hole && self.first_lost(part).is_some()
+        })
     }
 
     /// Fills `buf` with whole sectors from `offset`, or fails. The buffer must be aligned for direct I/O, as a

@@ -133,7 +133,7 @@ impl ReplicaData {
     }
 
     /// The first sector of a hole that should hold data. It counts as data, so that a read finds the damage.
-    fn first_lost(&self, hole: ByteRange) -> Option<u64> {
+    pub(super) fn first_lost(&self, hole: ByteRange) -> Option<u64> {
         self.sealed_table()?.first_data(hole)
     }
 
@@ -277,11 +277,16 @@ pub(super) fn length(bytes: u64) -> io::Result<usize> {
     usize::try_from(bytes).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-/// The digest of one block.
-pub fn digest(bytes: &[u8]) -> Digest {
+/// Whether all bytes are zero.
+pub fn is_zero(bytes: &[u8]) -> bool {
     // Slices are compared by `memcmp`, which is fast even where this crate is not optimised.
     static ZEROES: [u8; 4096] = [0; 4096];
-    if bytes.chunks(ZEROES.len()).all(|chunk| ZEROES.starts_with(chunk)) {
+    bytes.chunks(ZEROES.len()).all(|chunk| ZEROES.starts_with(chunk))
+}
+
+/// The digest of one block.
+pub fn digest(bytes: &[u8]) -> Digest {
+    if is_zero(bytes) {
         Digest::Zero
     } else {
         Digest::Hash(*blake3::hash(bytes).as_bytes())

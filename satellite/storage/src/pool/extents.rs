@@ -4,12 +4,19 @@
 //! A hole reads as zeroes. Preallocated space that was never written counts as a hole. Any range whose state
 //! is unknown (no hole support, an error, a file that is too short) is treated as data.
 
+use std::ops::Range;
 use std::os::fd::AsFd;
 
 use rustix::fs::{SeekFrom, fstat, seek};
 use rustix::io::Errno;
+use stor_device::extent_map;
 use stor_replication::extents::{Extent, MAX_EXTENTS};
 use stor_replication::range::{ByteRange, SECTOR};
+
+/// A search for a hole is cheap if one follows the range within this many extents.
+const NEARBY_EXTENTS: u32 = 64;
+/// The number of lists of 256 extents that one query may ask for.
+const MAX_LISTS: usize = 32;
 
 /// The extents of `range`, in order from its start. Returns at most [`MAX_EXTENTS`], and stops early if the
 /// file system returns an error. Lengths are whole sectors, and a sector that holds any data counts as data.
@@ -24,7 +31,7 @@ pub(crate) fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
     if size.is_none_or(|size| size < end) {
         return extents;
     }
-    let mut at = range.offset;
+    let (mut at, known) = (range.offset, data_without_seeking(&file, range));
     while at < end && extents.len() < MAX_EXTENTS {
         let data = match seek(&file, SeekFrom::Data(at)) {
             Ok(data) => data.clamp(at, end),
@@ -40,7 +47,8 @@ pub(crate) fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
         } else {
             // Seek from the data offset, because a hole may end earlier in the same sector. If the seek
             // fails, treat the rest of the range as data.
-            let hole = seek(&file, SeekFrom::Hole(data)).unwrap_or(end);
+            let run = known.iter().find(|run| run.contains(&data));
+            let hole = run.map_or_else(|| seek(&file, SeekFrom::Hole(data)).unwrap_or(end), |run| run.end);
             hole.max(data + 1).next_multiple_of(SECTOR).min(end)
         };
         extents.push(Extent {
@@ -51,6 +59,33 @@ pub(crate) fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
         at = next;
     }
     extents
+}
+
+/// The first runs of data in `range`, if a seek for their ends could be slow. It cannot be limited to a range, so in a
+/// file of a million extents without a hole, each query would walk through all that follow.
+fn data_without_seeking(file: impl AsFd, range: ByteRange) -> Vec<Range<u64>> {
+    let list = |runs: &mut Vec<Range<u64>>, range, count| {
+        let (listed, end) = extent_map::first(&file, range, count).ok()?;
+        for extent in listed.into_iter().filter(|extent| extent.is_written) {
+            match runs.last_mut() {
+                Some(last) if last.end == extent.range.start => last.end = extent.range.end,
+                _ => runs.push(extent.range),
+            }
+        }
+        Some(end)
+    };
+    let (mut after, mut runs, mut at) = (Vec::new(), Vec::new(), range.offset);
+    let listed_to = list(&mut after, range.end()..u64::MAX, NEARBY_EXTENTS);
+    if after.first() != listed_to.map(|end| range.end()..end).as_ref() {
+        return runs;
+    }
+    for _ in 0..MAX_LISTS {
+        match list(&mut runs, at..range.end(), u32::MAX) {
+            Some(end) if end < range.end() => at = end,
+            _ => break,
+        }
+    }
+    runs
 }
 
 /// The end of the hole at `offset`, rounded down to a sector. Returns `offset` if no hole is known there.

@@ -25,6 +25,7 @@ pub mod probe;
 pub mod registered;
 pub mod replica;
 mod serial_executor;
+pub mod sharing;
 pub mod snapshots;
 pub mod staged;
 pub mod store;

@@ -25,7 +25,7 @@ use super::{file, lvm};
 /// for the pool's volumes.
 const RESERVE_DIVISOR: u64 = 20;
 
-/// Local data that can be cloned as the starting point of a rebuild.
+/// Local data that probably has many blocks in common with other data of its pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Base {
     /// Another snapshot replica in the same pool.
@@ -43,6 +43,9 @@ pub struct Staged {
     pub path: PathBuf,
     /// Whether the data is known to read as zeroes: it is neither resumed nor cloned.
     pub is_blank: bool,
+    /// The base that the data is a new clone of, if the ranges that it shares with the snapshot need no comparison. A
+    /// snapshot has passed on its table. The clone of a replica has an empty one, and must be read.
+    pub base: Option<Base>,
 }
 
 impl Staged {
@@ -50,12 +53,44 @@ impl Staged {
         let failed = |action, error| format!("cannot {action} {}: {error}", path.display());
         let mut data = ReplicaData::open_to_write(&path).map_err(|error| failed("open", error))?;
         data.resize(size).map_err(|error| failed("resize", error))?;
-        Ok(Self { data, path, is_blank })
+        Ok(Self {
+            data,
+            path,
+            is_blank,
+            base: None,
+        })
     }
 
     fn in_background(self, background: Background) -> Self {
         let data = self.data.in_background(background);
         Self { data, ..self }
+    }
+
+    /// Keeps the base only if it can stand for the snapshot of `size` bytes, and takes over its table.
+    fn inherit(mut self, store: &ReplicaStore, size: u64) -> Result<Self, String> {
+        let table = match &self.data.table {
+            Table::Building(table) => Some(table),
+            Table::None | Table::Sealed(_) => None,
+        };
+        let is_usable = match self.base {
+            None => false,
+            Some(Base::Replica(..)) => table.is_some(),
+            Some(Base::Snapshot(key)) => {
+                let is_intact = store.findings(key, |found| found.damaged.is_clear());
+                let base = store
+                    .open_snapshot(key)
+                    .ok()
+                    .filter(|base| is_intact && base.size >= size);
+                match (table, base.as_ref().and_then(ReplicaData::sealed_table)) {
+                    (Some(table), Some(of_base)) => table.inherit(of_base).map_err(|error| {
+                        format!("cannot copy the checksums for {}: {error}", self.path.display())
+                    })?,
+                    (table, _) => table.is_none() && base.is_some(),
+                }
+            }
+        };
+        self.base.take_if(|_| !is_usable);
+        Ok(self)
     }
 
     /// Replaces the table of an earlier attempt with an empty one, or with none.
@@ -128,23 +163,27 @@ impl ReplicaStore {
         let staged = match &self.0 {
             Location::Directory(pool) => {
                 let path = file::stage::unpublish(&self.snapshot_path(key), discard)?;
-                let bases = bases.iter().map(|base| match *base {
-                    Base::Snapshot(key) => self.snapshot_path(key),
-                    Base::Replica(volume, replica) => self.replica_paths((volume, replica)).0,
-                });
-                file::stage::snapshot(pool, (key.0, key.2), &path, bases)?;
-                Staged::open(path, size, false)
+                let bases = bases.iter().map(|base| (*base, self.path_of(*base)));
+                let base = file::stage::snapshot(pool, (key.0, key.2), &path, bases)?;
+                Staged::open(path, size, false).map(|staged| Staged { base, ..staged })
             }
             Location::Thin(store) => {
                 lvm::stage::unpublish(store, key, discard).map_err(|error| error.to_string())?;
                 lvm::stage::snapshot(store, key, size, bases)
             }
         };
-        staged?.in_background(self.background(key.0)).with_table(
-            Place::of_snapshot(self, key),
-            size,
-            checksums,
-        )
+        staged?
+            .in_background(self.background(key.0))
+            .with_table(Place::of_snapshot(self, key), size, checksums)?
+            .inherit(self, size)
+    }
+
+    /// The path of a base's data.
+    pub fn path_of(&self, base: Base) -> PathBuf {
+        match base {
+            Base::Snapshot(key) => self.snapshot_path(key),
+            Base::Replica(volume, replica) => self.replica_paths((volume, replica)).0,
+        }
     }
 
     /// Durably gives a staged snapshot replica its final name.

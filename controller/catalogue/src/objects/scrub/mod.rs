@@ -97,6 +97,8 @@ pub struct Scrub {
     pub repaired_snapshots: u32,
     /// Number of snapshot replicas that it could not check completely.
     pub unverified_snapshots: u32,
+    /// The run of the snapshot checks that began with it, or 0.
+    pub snapshot_run: u64,
 }
 
 impl Scrub {
@@ -165,6 +167,7 @@ impl Scrub {
             last_copy: row.try_get("last_copy")?,
             repaired_snapshots: row.try_get("repaired_snapshots")?,
             unverified_snapshots: row.try_get("unverified_snapshots")?,
+            snapshot_run: row.try_get("snapshot_run")?,
         }))
     }
 }

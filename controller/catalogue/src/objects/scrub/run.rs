@@ -9,6 +9,7 @@ use stor_replication::volume_row::{Change, Rejection, SyncState};
 use super::{Scrub, ScrubPhase, StartScrub, format_extents};
 use crate::context::{Apply, ApplyResult};
 use crate::db::statements;
+use crate::feature_version::ORDERED_SCRUBS;
 use crate::objects::checksums::ChecksumPhase;
 use crate::objects::replica::view_rejected;
 use crate::objects::volume::{Intent, Volume};
@@ -41,6 +42,7 @@ statements! {
         completed = CASE ?1 WHEN 'complete' THEN ?2 ELSE completed END, \
         open = CASE WHEN ?1 = 'complete' AND found = 0 THEN 0 ELSE open END, \
         open_bad = CASE WHEN ?1 = 'complete' AND found = 0 THEN 0 ELSE open_bad END WHERE volume = ?3";
+    SET_SNAPSHOT_RUN = "UPDATE scrubs SET snapshot_run = ? WHERE volume = ?";
     CLOSE_FINDINGS = "UPDATE scrubs SET open = 0, open_bad = 0 WHERE volume = ?";
     pub(crate) DELETE_SCRUB = "DELETE FROM scrubs WHERE volume = ?";
     SUSPECT_SNAPSHOTS = "UPDATE snapshots SET mismatches = 0 WHERE volume = ? AND mismatches IS NULL";
@@ -78,6 +80,10 @@ impl Apply<'_> {
             self.begin_scrub(&volume, args, accept, 0).await?;
             if volume.has_checksums() {
                 self.begin_snapshot_checks(&volume, rate).await?;
+                if self.feature_version >= ORDERED_SCRUBS {
+                    self.run(SET_SNAPSHOT_RUN, (self.index, volume.row.volume))
+                        .await?;
+                }
             }
         }
         self.touch_owner(&volume).await?;
@@ -268,6 +274,9 @@ impl Apply<'_> {
     }
 
     async fn close_scrub(&mut self, volume: &Volume, phase: ScrubPhase) -> ApplyResult<()> {
+        if self.feature_version >= ORDERED_SCRUBS {
+            self.touch_checking_nodes(volume).await?;
+        }
         self.run(END_SCRUB, (phase.word(), self.at, volume.row.volume))
             .await
     }

@@ -135,7 +135,7 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    async fn touch_checking_nodes(&mut self, volume: &Volume) -> ApplyResult<()> {
+    pub(crate) async fn touch_checking_nodes(&mut self, volume: &Volume) -> ApplyResult<()> {
         self.run(TOUCH_CHECKING_NODES, (self.index, volume.row.volume))
             .await
     }

@@ -8,6 +8,7 @@ mod format;
 mod guards;
 pub mod outline;
 mod query;
+mod relatives;
 mod rename;
 mod resize;
 mod settings;
@@ -35,6 +36,7 @@ pub(crate) use delete::*;
 use format::difference;
 pub(crate) use guards::*;
 pub use query::*;
+pub use relatives::*;
 pub use rename::*;
 pub use resize::*;
 pub(crate) use settings::*;
@@ -99,6 +101,9 @@ pub struct Volume {
     pub overwritten: Vec<Overwritten>,
     /// The name of the snapshot that the rollback's unfinished replicas are created from.
     pub rollback_source: Option<String>,
+    /// What it has in common with the volumes that probably share its data: the ID of the volume that it was made from, or
+    /// of the snapshot if that is gone, or else its own.
+    pub family: Uuid,
     /// Descriptive properties set by users.
     pub properties: BTreeMap<String, String>,
     /// The volume's own I/O rate limits.

@@ -74,7 +74,8 @@ statements! {
         (SELECT json_group_object(CAST(r.replica AS TEXT), p.errors ->> 'errors') FROM replicas r \
         CROSS JOIN pools p ON p.name = r.pool AND p.node = r.node \
         WHERE r.volume = v.id AND p.errors <> '{}' AND p.errors ->> 'errors' > 0) AS pool_errors, \
-        v.checksums, v.damage, s.accept, s.last_copy, s.repaired_snapshots, s.unverified_snapshots, \
+        v.checksums, v.damage, s.accept, s.last_copy, s.repaired_snapshots, s.unverified_snapshots, s.snapshot_run, \
+        COALESCE(v.clone_of, (SELECT n.volume FROM snapshots n WHERE n.id = v.source), v.source, v.id) AS family, \
         (SELECT g.name FROM targets g WHERE g.volume = v.id) AS target, \
         IIF(v.former IS NULL, NULL, (SELECT n.name FROM replicas r CROSS JOIN snapshots n ON n.id = r.source_snapshot \
         WHERE r.volume = v.id AND r.phase = 'creating')) AS rollback_source, \
@@ -217,6 +218,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             snapshot_checks: json(row, "snapshot_checks")?,
             rolling_back: row.try_get("goes_back")?,
             overwritten: json(row, "overwritten")?,
+            family: uuid(row, "family")?,
             rollback_source: row.try_get("rollback_source")?,
             properties: json(row, "properties")?,
             pinned_class: optional(row, "pinned_class", from_json)?,

@@ -1,5 +1,6 @@
 //! The chunks of imports and exports, which the leader relays over the satellites' sessions and never stores.
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use stor_api::size::BLOCK;
 use stor_api::transfer::{MAX_CHUNK_BYTES, chunk_checksum};
@@ -21,7 +22,7 @@ pub fn write<'a>(
     ctx: &'a Context,
     id: &'a str,
     offset: u64,
-    (data, checksum): (&'a [u8], &'a str),
+    (data, checksum): (&'a Bytes, &'a str),
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let (transfer, mut view) = open(ctx, id).await?;
@@ -47,7 +48,7 @@ pub fn write<'a>(
                 volume_id: transfer.volume.to_string(),
                 replica: replica.0,
                 offset,
-                data: data.to_vec(),
+                data: data.clone(),
                 checksum: checksum.as_bytes().to_vec(),
                 ..ChunkRequest::default()
             };
@@ -103,7 +104,7 @@ pub fn read<'a>(ctx: &'a Context, id: &'a str, offset: u64, length: u64) -> BoxF
                     if response.unverified {
                         cluster.leases.note_unverified(transfer.id);
                     }
-                    return Ok([response.data, response.checksum].concat());
+                    return Ok([response.data.as_ref(), &response.checksum].concat());
                 }
                 Err(error) => errors.push(error),
             }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use stor_catalogue::volume::Volume;
 use stor_replication::ids::ReplicaId;
+use uuid::Uuid;
 
 use crate::observed::Observations;
 use crate::placement::{FULL_PERCENT, HIGH_PERCENT, Node, Report};
@@ -23,6 +24,26 @@ pub(super) struct Footprint {
     pub(super) bytes: u64,
     /// The replica's contribution to the pool's load.
     pub(super) weight: u64,
+    /// The volume's family, and the bytes of its smallest member. Clones cannot share more.
+    family: Uuid,
+    image: u64,
+}
+
+impl Footprint {
+    /// What remains if the replica shares this many bytes.
+    fn without(&self, shared: u64) -> Self {
+        let bytes = self.bytes.saturating_sub(shared);
+        // A replica that weighs nothing could move back and forth.
+        let weight = self
+            .weight
+            .saturating_sub(shared)
+            .max(self.weight / MIN_WEIGHT_DIVISOR);
+        Self {
+            bytes,
+            weight,
+            ..*self
+        }
+    }
 }
 
 /// One footprint for each volume. It is based on the largest replica, so that a move does not change it.
@@ -44,9 +65,20 @@ pub(super) fn footprints(volumes: &[Volume], observed: &Observations) -> Vec<Foo
         Footprint {
             bytes,
             weight: bytes.max(volume.row.size / MIN_WEIGHT_DIVISOR),
+            family: volume.family,
+            image: bytes,
         }
     };
-    volumes.iter().map(footprint).collect()
+    let mut all: Vec<Footprint> = volumes.iter().map(footprint).collect();
+    let mut images = BTreeMap::new();
+    for one in all.iter().filter(|one| one.bytes > 0) {
+        let image = images.entry(one.family).or_insert(one.bytes);
+        *image = one.bytes.min(*image);
+    }
+    for one in &mut all {
+        one.image = one.bytes.min(images.get(&one.family).copied().unwrap_or(0));
+    }
+    all
 }
 
 /// A pool that takes part in the rebalance.
@@ -63,6 +95,20 @@ pub(super) struct Load {
     capacity: u64,
     tags: Vec<String>,
     filesystem: String,
+    /// The sum of the replicas' bytes, in which shared blocks count once for each.
+    referenced: u64,
+    /// The replicas of each family.
+    families: BTreeMap<Uuid, Family>,
+    /// Whether a clone that arrives shares blocks with its relatives.
+    has_reflink: bool,
+}
+
+/// The replicas in a pool that were made from the same image.
+#[derive(Clone, Copy, Debug, Default)]
+struct Family {
+    count: u64,
+    /// The bytes that each further replica has in common with the first.
+    shared: u64,
 }
 
 /// Returns an empty load for each working pool on a reachable node that is not cordoned or evacuated. A full pool
@@ -89,6 +135,9 @@ pub(super) fn loads(nodes: &[Node], observed: &Observations) -> Vec<Load> {
                 capacity: report.capacity_bytes,
                 tags: pool.tags.clone(),
                 filesystem: report.filesystem.clone(),
+                referenced: 0,
+                families: BTreeMap::new(),
+                has_reflink: report.snapshots == "reflink",
             });
         }
     }
@@ -96,6 +145,54 @@ pub(super) fn loads(nodes: &[Node], observed: &Observations) -> Vec<Load> {
 }
 
 impl Load {
+    /// Counts a replica in full. [`Self::deduct_shared`] must follow the last.
+    pub(super) fn add(&mut self, replica: &Footprint) {
+        self.weight += replica.weight;
+        self.referenced += replica.bytes;
+        let family = self.families.entry(replica.family).or_default();
+        (family.count, family.shared) = (family.count + 1, family.shared.max(replica.image));
+    }
+
+    /// Counts the blocks that clones share once. The pool shows how many they are at least: its replicas refer to more
+    /// bytes than it has in use.
+    pub(super) fn deduct_shared(&mut self) {
+        let possible: u64 = self
+            .families
+            .values()
+            .map(|one| (one.count - 1) * one.shared)
+            .sum();
+        let shared = self.referenced.saturating_sub(self.used).min(possible);
+        for family in self.families.values_mut() {
+            let part = (u128::from(family.shared) * u128::from(shared)).checked_div(possible.into());
+            family.shared = part.and_then(|part| part.try_into().ok()).unwrap_or(0);
+        }
+        self.weight -= shared;
+    }
+
+    /// The bytes that the replicas of a family in this pool have in common.
+    fn shared_by(&self, replica: &Footprint) -> u64 {
+        let family = self
+            .families
+            .get(&replica.family)
+            .filter(|family| family.count > 1);
+        family.map_or(0, |family| family.shared)
+    }
+
+    /// What a move takes from this pool, and what it adds to `target`.
+    fn effect_of_move(&self, target: &Self, replica: &Footprint) -> (Footprint, Footprint) {
+        let shared = self.shared_by(replica);
+        let has_relative = target
+            .families
+            .get(&replica.family)
+            .is_some_and(|family| family.count > 0);
+        let stays_shared = if has_relative && target.has_reflink {
+            shared
+        } else {
+            0
+        };
+        (replica.without(shared), replica.without(stays_shared))
+    }
+
     /// Weight divided by capacity, as a fixed-point number.
     pub(super) fn level(&self) -> u128 {
         self.level_at(self.weight)
@@ -139,26 +236,35 @@ impl Load {
 
     /// Whether moving a replica to `target` improves the balance, or relieves a nearly full pool.
     pub(super) fn is_improved_by_move(&self, target: &Self, replica: &Footprint) -> bool {
+        let (freed, replica) = self.effect_of_move(target, replica);
         let after = target.percent_at(target.used + replica.bytes);
         let shared = self.shares_space_with(target);
         if after >= FULL_PERCENT {
             return false;
         }
-        if after < HIGH_PERCENT && !shared && self.is_nearly_full() && replica.bytes >= MIN_RELIEF {
+        if after < HIGH_PERCENT && !shared && self.is_nearly_full() && freed.bytes >= MIN_RELIEF {
             return true;
         }
         let has_space = after < HIGH_PERCENT || shared || after < self.percent_at(self.used);
         let peak = target.level_at(target.weight + replica.weight + replica.weight / 2);
-        has_space && self.exceeds(target) && peak <= self.level()
+        // Otherwise the move would mostly copy blocks that stay where they are.
+        let is_worth_it = freed.bytes * 2 >= replica.bytes;
+        has_space && is_worth_it && self.exceeds(target) && peak <= self.level()
     }
 
     /// Accounts for a replica that moves to `target`.
     pub(super) fn record_move(&mut self, target: &mut Self, replica: &Footprint) {
-        self.weight = self.weight.saturating_sub(replica.weight);
-        target.weight += replica.weight;
+        let (freed, added) = self.effect_of_move(target, replica);
+        self.weight = self.weight.saturating_sub(freed.weight);
+        target.weight += added.weight;
         if !self.shares_space_with(target) {
-            self.used = self.used.saturating_sub(replica.bytes);
-            target.used += replica.bytes;
+            self.used = self.used.saturating_sub(freed.bytes);
+            target.used += added.bytes;
         }
+        self.families
+            .entry(replica.family)
+            .and_modify(|family| family.count -= 1);
+        let family = target.families.entry(replica.family).or_default();
+        (family.count, family.shared) = (family.count + 1, family.shared.max(replica.bytes - added.bytes));
     }
 }

@@ -1,6 +1,6 @@
 //! Rebalance planning: the replica moves that even out the load of the pools.
 //!
-//! A pool's load is the weight of its replicas divided by its capacity. The planner repeatedly moves a
+//! A pool's load is the weight of its replicas divided by its capacity. The image of clones counts once. The planner repeatedly moves a
 //! replica from a more loaded pool to a less loaded one, as far as the volume's own rules allow. A move must
 //! lower the higher of the two loads by half the replica's weight. Planning therefore terminates, and the
 //! resulting cluster has an empty plan even if the weights drift a little.
@@ -128,7 +128,7 @@ impl<'a> Planner<'a> {
                     load.used = load.used.saturating_sub(footprint.bytes);
                     continue;
                 }
-                load.weight += footprint.weight;
+                load.add(footprint);
                 // Data locality would move this replica back.
                 let is_local = volume.locality && volume.row.owner.as_ref() == Some(&member.node);
                 load.movable
@@ -139,6 +139,7 @@ impl<'a> Planner<'a> {
             }
         }
         for load in &mut self.loads {
+            load.deduct_shared();
             // Heavy replicas first, so that fewer moves are needed.
             let weight = |volume: usize| self.footprints.get(volume).map(|one| one.weight);
             load.movable.sort_by_key(|(volume, _)| Reverse(weight(*volume)));

@@ -21,6 +21,8 @@ struct Cluster {
     data: Vec<u64>,
     /// Bytes on the first node that are not Stor's.
     foreign: u64,
+    /// Bytes that all volumes have in common.
+    image: u64,
 }
 
 impl Cluster {
@@ -65,6 +67,7 @@ impl Cluster {
             classes: BTreeMap::new(),
             data: data.iter().map(|gib| gib * GIB).collect(),
             foreign: 0,
+            image: 0,
         }
     }
 
@@ -88,8 +91,10 @@ impl Cluster {
             panic!("{node:?}");
         };
         let own: u64 = status.replicas.iter().map(|one| one.allocated_bytes).sum();
+        let own = own - self.image * (status.replicas.len() as u64).saturating_sub(1);
         status.pools.push(PoolStatus {
             name: node.pools[0].name.clone(),
+            snapshots: "reflink".into(),
             capacity_bytes: capacity,
             free_bytes: capacity - own - if node.name == "s1" { self.foreign } else { 0 },
             ..PoolStatus::default()
@@ -139,6 +144,15 @@ fn new_nodes_get_their_share_with_fewest_moves() {
         let mut cluster = Cluster::new(&[100; 4], &[data; 8]);
         assert_eq!(cluster.plan().planned.len(), 8);
         assert_eq!(cluster.rebalance(), [4; 4]);
+    }
+}
+
+#[test]
+fn clones_move_only_for_their_own_data() {
+    for (data, replicas) in [(11, [6, 6, 0, 0]), (24, [3; 4])] {
+        let mut cluster = Cluster::new(&[200; 4], &[data; 6]);
+        cluster.image = 10 * GIB;
+        assert_eq!(cluster.rebalance(), replicas);
     }
 }
 

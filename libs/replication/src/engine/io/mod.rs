@@ -153,8 +153,12 @@ impl<P: Payload> Engine<P> {
 
     /// Starts a client request for which there is room.
     fn start_request(&mut self, now: Time, io: IoId, request: Request<P>, out: &mut Vec<Command<P>>) {
+        self.start_followers(now, out);
+        let Some(request) = self.follow(now, io, request, out) else {
+            return;
+        };
         match request.range().filter(|range| !range.is_aligned()) {
-            Some(range) => self.accept_unaligned(now, io, range, &request, out),
+            Some(range) => self.accept_unaligned(now, (io, Vec::new()), range, &request, out),
             None => self.accept(now, io, request, out),
         }
     }
@@ -493,7 +497,7 @@ impl<P: Payload> Engine<P> {
 
     /// Returns whether any client request is in flight or in the backlog.
     pub(super) fn has_client_io(&self) -> bool {
-        self.backlog.len() > 0 || self.ios.keys().any(|io| io.0 < FIRST_INTERNAL_IO)
+        self.backlog.len() + self.splits.followers() > 0 || self.ios.keys().any(|io| io.0 < FIRST_INTERNAL_IO)
     }
 
     /// Returns whether an internal flush is in flight.

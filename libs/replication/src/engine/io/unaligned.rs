@@ -4,6 +4,10 @@
 //! to three parts: the whole sectors in its middle, and a partial write at each end. The parts are requests
 //! of their own. They request their range locks in one step, and keep them until the last part is done, so no
 //! other client request gets between them.
+//!
+//! Sequential unaligned writes have a sector in common with each neighbour, so they would run one at a time, with two
+//! reads each. A write that starts where an incomplete one ends therefore *follows* it: it waits in no lock's queue, and
+//! starts together with the other followers, as one write.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,6 +19,9 @@ use crate::extents::{Extent, MAX_RANGE};
 use crate::ids::IoId;
 use crate::range::{ByteRange, MAX_REQUEST, SECTOR};
 use crate::time::Time;
+
+/// The most bytes and requests that are joined into one write.
+const MAX_JOINED: (u64, usize) = (512 << 10, 64);
 
 /// An unaligned client request that waits for its parts.
 #[derive(Debug)]
@@ -28,6 +35,23 @@ struct Split<P> {
     error: Option<IoError>,
     /// The data of the completed parts of a read. The IDs are in the order of their offsets.
     data: BTreeMap<IoId, P>,
+    /// The further client writes that this one includes.
+    joined: Vec<IoId>,
+    /// For a write: the adjacent writes that follow it, in order.
+    followers: Option<Vec<(IoId, Request<P>)>>,
+}
+
+impl<P> Split<P> {
+    /// The range of the followers.
+    fn followed(&self) -> Option<ByteRange> {
+        let last = self
+            .followers
+            .as_ref()?
+            .last()
+            .and_then(|(_, request)| request.range());
+        let end = last.map_or(self.range.end(), ByteRange::end);
+        Some(ByteRange::new(self.range.end(), end - self.range.end()))
+    }
 }
 
 /// The unaligned client requests in flight.
@@ -38,6 +62,8 @@ pub(in crate::engine) struct Splits<P> {
     parts: BTreeMap<IoId, IoId>,
     /// The parts of completed requests whose locks are still to be released.
     to_unlock: Vec<IoId>,
+    /// The followers of completed writes, until the end of the step.
+    due: Vec<Vec<(IoId, Request<P>)>>,
     created: u64,
 }
 
@@ -47,6 +73,7 @@ impl<P> Default for Splits<P> {
             requests: BTreeMap::new(),
             parts: BTreeMap::new(),
             to_unlock: Vec::new(),
+            due: Vec::new(),
             created: 0,
         }
     }
@@ -57,8 +84,19 @@ impl<P: Payload> Splits<P> {
         self.requests.is_empty()
     }
 
-    /// Records the result of a part. After the last part, returns the completion of the client's request.
-    fn complete(&mut self, part: IoId, result: Result<Option<P>, IoError>) -> Option<Command<P>> {
+    /// The number of writes that follow another.
+    pub(in crate::engine) fn followers(&self) -> usize {
+        let waiting = self.requests.values().flat_map(|split| &split.followers);
+        waiting.chain(&self.due).map(Vec::len).sum()
+    }
+
+    /// Records the result of a part. After the last part, completes the client's requests and returns their followers.
+    fn complete(
+        &mut self,
+        part: IoId,
+        result: Result<Option<P>, IoError>,
+        out: &mut Vec<Command<P>>,
+    ) -> Option<Vec<(IoId, Request<P>)>> {
         let io = *self.parts.get(&part)?;
         let split = self.requests.get_mut(&io)?;
         match result {
@@ -80,7 +118,13 @@ impl<P: Payload> Splits<P> {
             Some(error) => Err(error),
             None => Ok(data.map(|data| data.slice(wanted))),
         };
-        Some(Command::Complete { io, result })
+        for io in [io].into_iter().chain(split.joined) {
+            out.push(Command::Complete {
+                io,
+                result: result.clone(),
+            });
+        }
+        split.followers
     }
 
     /// Returns the completion of an extent query, which has one part.
@@ -92,12 +136,69 @@ impl<P: Payload> Splits<P> {
 }
 
 impl<P: Payload> Engine<P> {
-    /// Accepts a client request for the unaligned `range`.
+    /// Lets an unaligned write follow the one that ends where it starts. Returns any other request, after it has started
+    /// the followers that must take effect before it.
+    pub(super) fn follow(
+        &mut self,
+        now: Time,
+        io: IoId,
+        request: Request<P>,
+        out: &mut Vec<Command<P>>,
+    ) -> Option<Request<P>> {
+        let Some(range) = request.range().filter(|_| !self.splits.is_empty()) else {
+            return Some(request);
+        };
+        let overlaps = |split: &&mut Split<P>| {
+            split
+                .followed()
+                .is_some_and(|all| all.len > 0 && all.overlaps(range))
+        };
+        let earlier = self.splits.requests.values_mut().filter(overlaps);
+        for followers in earlier
+            .filter_map(|split| split.followers.take())
+            .collect::<Vec<_>>()
+        {
+            self.accept_joined(now, followers, out);
+        }
+        let may_follow = matches!(request, Request::Write { .. }) && !range.offset.is_multiple_of(SECTOR);
+        let leader = self.splits.requests.values_mut().find(|split| {
+            may_follow
+                && split
+                    .followed()
+                    .is_some_and(|all| all.end() == range.offset && all.len + range.len <= MAX_JOINED.0)
+        });
+        match leader.and_then(|split| split.followers.as_mut()) {
+            Some(followers) if followers.len() < MAX_JOINED.1 => {
+                followers.push((io, request));
+                None
+            }
+            _ => Some(request),
+        }
+    }
+
+    /// Starts the followers of the writes that have completed.
+    pub(in crate::engine) fn start_followers(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        while let Some(followers) = self.splits.due.pop() {
+            self.accept_joined(now, followers, out);
+        }
+    }
+
+    /// Accepts adjacent writes as one.
+    fn accept_joined(&mut self, now: Time, writes: Vec<(IoId, Request<P>)>, out: &mut Vec<Command<P>>) {
+        let (ios, requests): (Vec<IoId>, Vec<_>) = writes.into_iter().unzip();
+        if let Some(((io, joined), request)) = ios.split_first().zip(join(&requests))
+            && let Some(range) = request.range()
+        {
+            self.accept_unaligned(now, (*io, joined.to_vec()), range, &request, out);
+        }
+    }
+
+    /// Accepts a client request for the unaligned `range`, which includes the `joined` ones.
     //= docs/dev/replication.md#R17
     pub(super) fn accept_unaligned(
         &mut self,
         now: Time,
-        io: IoId,
+        (io, joined): (IoId, Vec<IoId>),
         range: ByteRange,
         request: &Request<P>,
         out: &mut Vec<Command<P>>,
@@ -111,6 +212,8 @@ impl<P: Payload> Engine<P> {
             locked: Vec::new(),
             error: None,
             data: BTreeMap::new(),
+            joined,
+            followers: matches!(request, Request::Write { .. }).then(Vec::new),
         };
         self.splits.requests.insert(io, split);
         for request in parts {
@@ -130,8 +233,12 @@ impl<P: Payload> Engine<P> {
     ) {
         if io.0 < FIRST_PART_IO {
             out.push(Command::Complete { io, result });
-        } else {
-            out.extend(self.splits.complete(io, result));
+        } else if let Some(followers) = self
+            .splits
+            .complete(io, result, out)
+            .filter(|all| !all.is_empty())
+        {
+            self.splits.due.push(followers);
         }
     }
 
@@ -159,6 +266,36 @@ impl<P: Payload> Engine<P> {
         } else {
             out.extend(self.splits.complete_extents(io, &extents));
         }
+    }
+}
+
+/// Returns one write in place of adjacent ones. Joining halves copies each byte only a few times.
+fn join<P: Payload>(writes: &[Request<P>]) -> Option<Request<P>> {
+    let (first, second) = match writes {
+        [Request::Write { range, data, fua }] => {
+            return Some(Request::Write {
+                range: *range,
+                data: data.clone(),
+                fua: *fua,
+            });
+        }
+        [] | [_] => return None,
+        _ => writes.split_at(writes.len() / 2),
+    };
+    match (join(first)?, join(second)?) {
+        (
+            Request::Write { range, data, fua },
+            Request::Write {
+                range: next,
+                data: more,
+                fua: next_fua,
+            },
+        ) => Some(Request::Write {
+            range: ByteRange::new(range.offset, range.len + next.len),
+            data: data.joined(&more),
+            fua: fua || next_fua,
+        }),
+        _ => None,
     }
 }
 

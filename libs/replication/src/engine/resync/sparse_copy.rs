@@ -17,7 +17,7 @@ use crate::engine::io::data_message;
 use crate::engine::io::locks::Holder;
 use crate::engine::message::Purpose;
 use crate::engine::{Command, Engine};
-use crate::extents::{MAX_RANGE, decode};
+use crate::extents::{Extent, MAX_RANGE, decode};
 use crate::ids::ReplicaId;
 use crate::range::{BLOCK, ByteRange};
 use crate::time::Time;
@@ -183,7 +183,19 @@ fn first_run(range: ByteRange, response: &[u8]) -> (ByteRange, bool) {
     match first.hole {
         true if end >= range.end() || mutation!(HoleTooLong) => (range, true),
         true if aligned_end > range.offset => (part(aligned_end), true),
-        true => (part(range.offset + BLOCK), false),
-        false => (part(end.next_multiple_of(BLOCK)), false),
+        _ => (part(end_of_data(range.offset, &extents)), false),
     }
+}
+
+/// Returns the offset of the first whole block that is a hole, or else the end of the last block that `extents` reach.
+/// Scattered writes leave many smaller holes, and a query after each would take longer than the copy.
+fn end_of_data(mut at: u64, extents: &[Extent]) -> u64 {
+    for run in extents.chunk_by(|one, next| one.hole == next.hole) {
+        let block = at.next_multiple_of(BLOCK);
+        at += run.iter().map(|extent| u64::from(extent.length)).sum::<u64>();
+        if run.iter().any(|extent| extent.hole) && block + BLOCK <= at {
+            return block;
+        }
+    }
+    at.next_multiple_of(BLOCK)
 }

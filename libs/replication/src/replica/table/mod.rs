@@ -137,7 +137,7 @@ impl Table {
         })
     }
 
-    fn is_blank(&self, index: u64, maps: &Maps) -> bool {
+    pub(super) fn is_blank(&self, index: u64, maps: &Maps) -> bool {
         self.cache.get(index).is_none() && !is_stored(index, maps) && self.pending.count(index) == 0
     }
 

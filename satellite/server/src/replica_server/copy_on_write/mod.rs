@@ -16,7 +16,7 @@ use super::blocking::TaskResult;
 use super::event_loop::{ForReplica, Key, Loop, Slot, now, pool_of};
 use super::replica::{Served, Tokens, Work};
 use super::shared::CowSpace;
-use crate::copy_on_write::blocking::{scan_holes, truncate};
+use crate::copy_on_write::blocking::{find_step, scan_holes, truncate};
 use crate::copy_on_write::{CowSnapshot, CowTask, HoleScan, NewCowSnapshot, WaitingWrite};
 
 impl Served {
@@ -203,6 +203,33 @@ impl Loop<'_> {
                     move |error| TaskResult::HolesScanned(number, Err(error)),
                 );
             }
+            CowTask::FindStep {
+                number,
+                from,
+                data,
+                rests,
+            } => {
+                let data = data.duplicate(&mut self.reactor);
+                self.spawn_task(
+                    key,
+                    move || TaskResult::HolesScanned(number, data.map(|data| find_step(&data, from, rests))),
+                    move |error| TaskResult::HolesScanned(number, Err(error)),
+                );
+            }
+            CowTask::Share {
+                number,
+                ranges,
+                data,
+                to,
+            } => {
+                let (data, to) = (data.duplicate(&mut self.reactor), to.duplicate(&mut self.reactor));
+                let share = move || to?.share(&data?, ranges.clone()).map(|()| ranges);
+                self.spawn_task(
+                    key,
+                    move || TaskResult::Shared(number, share()),
+                    move |error| TaskResult::Shared(number, Err(error)),
+                );
+            }
             CowTask::Finalize {
                 number,
                 to,
@@ -228,7 +255,35 @@ impl Loop<'_> {
             return;
         };
         if let Err(reason) = cow.apply_hole_scan(found) {
-            self.abort_cow_where(key, &reason, |one| one.number == number);
+            return self.abort_cow_where(key, &reason, |one| one.number == number);
+        }
+        // A write may have waited for a hole.
+        served.release(
+            &mut self.reactor,
+            &self.pool,
+            &mut ForReplica(&mut self.pending, key),
+        );
+    }
+
+    /// Handles the result of sharing ranges with a snapshot.
+    pub(super) fn cow_shared(&mut self, key: Key, number: u64, shared: io::Result<Vec<ByteRange>>) {
+        let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
+            return;
+        };
+        served.pending -= 1;
+        match (served.cow.find(number), shared) {
+            (None, _) => {}
+            (Some(cow), Ok(ranges)) => {
+                cow.shared(&ranges);
+                served.release(
+                    &mut self.reactor,
+                    &self.pool,
+                    &mut ForReplica(&mut self.pending, key),
+                );
+            }
+            (Some(_), Err(error)) => {
+                self.abort_cow_where(key, &error.to_string(), |one| one.number == number);
+            }
         }
     }
 

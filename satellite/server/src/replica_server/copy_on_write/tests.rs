@@ -42,6 +42,7 @@ fn spec(pool: &Path) -> ReplicaSpec {
         lineage: Lineage(Uuid::from_u128(3)),
         create: Some(true),
         source: None,
+        relative: None,
         downloaded: false,
         format: None,
         checksums: None,
@@ -79,7 +80,9 @@ impl<'a> Fixture<'a> {
             std::os::unix::fs::FileExt::write_all_at(&data, &content(from), from).unwrap();
             data.sync_all().unwrap();
         }
-        let begun = NewCowSnapshot::new(snapshot::begin(&copy, SIZE, 2 * MIB).unwrap());
+        let begun = NewCowSnapshot::new(
+            snapshot::begin(&copy, SIZE, snapshot::Fill::Copy { allocated: 2 * MIB }).unwrap(),
+        );
         let begun = bench.server.begin_cow(key(), SNAPSHOT, begun);
         assert_eq!(begun, Ok(SnapshotProgress::Started));
         bench

@@ -26,6 +26,7 @@ use super::checksums::Checksums;
 use super::engine_activity::ActivityTracker;
 use super::pre_resync_clone::{CloneState, Next};
 use super::reopen::Retry;
+use super::shared_writes::SharedWrites;
 use crate::copy_on_write::CowSnapshots;
 
 /// Maximum number of threads that find extents or digests for one replica. A repair compares four ranges at a
@@ -98,6 +99,7 @@ pub(super) struct Served {
     snapshot_running: bool,
     /// Copy-on-write snapshots in progress.
     pub(super) cow: CowSnapshots,
+    pub(super) shared_writes: SharedWrites,
     /// The state of the pre-resync clone.
     pre_sync: CloneState,
     /// Whether the files are being grown.
@@ -179,6 +181,7 @@ impl Served {
             snapshots: VecDeque::new(),
             snapshot_running: false,
             cow: CowSnapshots::default(),
+            shared_writes: SharedWrites::default(),
             pre_sync: CloneState::new(pre_sync),
             growing: false,
             grow_error: String::new(),
@@ -356,6 +359,13 @@ impl Served {
                 let token = tokens.token(Work::Refused { op });
                 self.data
                     .read(reactor, pool.take(PAGE), self.core.size(), PAGE, token);
+            }
+            DiskAction::Write {
+                range,
+                data,
+                fua: false,
+            } if self.shares_write(op) => {
+                self.shared_writes.queued.insert(op, (range, data));
             }
             DiskAction::Write { range, data, fua } => {
                 self.thin_holes.note_write(range);

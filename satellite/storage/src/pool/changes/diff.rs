@@ -1,8 +1,8 @@
 //! Changed-block tracking for backups: finds the non-zero blocks of a snapshot replica, or the blocks that
 //! differ between two snapshot replicas.
 //!
-//! Only the ranges in the [change map](super) are read, so the result is exact and its cost follows
-//! the amount of change. These functions block on disk I/O.
+//! Only the ranges in the [change map](super) are read, and only where the checksums do not already differ. So the
+//! result is exact, and its cost follows the amount of change. These functions block on disk I/O.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -57,11 +57,7 @@ pub fn find(maps: &ChangeMapCache, query: &Query, from: u64, size: u64) -> io::R
                     return Ok(found);
                 }
                 let window = ByteRange::new(found.next, MAX_READ_BYTES.min(end - found.next));
-                match compare(&snapshot, base.as_ref(), window, &mut found) {
-                    // The caller reads the window, possibly from another node.
-                    Err(error) if is_damage(&error) => found.add(window),
-                    result => result?,
-                }
+                compare(&snapshot, base.as_ref(), window, &mut found)?;
                 found.next = window.end();
             }
         }
@@ -72,6 +68,35 @@ pub fn find(maps: &ChangeMapCache, query: &Query, from: u64, size: u64) -> io::R
 
 /// Adds the blocks of `window` that differ to `found`.
 fn compare(
+    snapshot: &ReplicaData,
+    base: Option<&ReplicaData>,
+    window: ByteRange,
+    found: &mut ChangedExtents,
+) -> io::Result<()> {
+    let known = match (snapshot.sealed_table(), base.map(ReplicaData::sealed_table)) {
+        (None, _) | (_, Some(None)) => Vec::new(),
+        (Some(table), base) => table.differences(base.flatten(), window),
+    };
+    let differs = |unit: &u64| known.iter().any(|range| range.units(UNIT).contains(unit));
+    let units: Vec<u64> = window.units(UNIT).collect();
+    for run in units.chunk_by(|one, next| differs(one) == differs(next)) {
+        let Some(first) = run.first() else { continue };
+        let offset = first * UNIT;
+        let part = ByteRange::new(offset, (run.len() as u64 * UNIT).min(window.end() - offset));
+        if differs(first) {
+            found.add(part);
+            continue;
+        }
+        match compare_data(snapshot, base, part, found) {
+            // The caller reads the part, possibly from another node.
+            Err(error) if is_damage(&error) => found.add(part),
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
+fn compare_data(
     snapshot: &ReplicaData,
     base: Option<&ReplicaData>,
     window: ByteRange,

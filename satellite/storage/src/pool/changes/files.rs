@@ -11,16 +11,14 @@ use stor_replication::range::ByteRange;
 
 use super::split;
 use crate::pool::data::ReplicaData;
-
-/// The magic numbers of XFS and btrfs, whose physical addresses are unique within a file system.
-const REFLINK_FILE_SYSTEMS: [u32; 2] = [0x5846_5342, 0x9123_683e];
+use crate::pool::sharing::{BTRFS, XFS};
 
 /// A snapshot replica and its base. Both stay open, so that deleting one cannot free its blocks for reuse.
 #[derive(Debug)]
 pub(super) struct FilePair {
     snapshot: ReplicaData,
     base: Option<ReplicaData>,
-    has_comparable_extents: bool,
+    pub(super) has_comparable_extents: bool,
 }
 
 impl FilePair {
@@ -33,8 +31,8 @@ impl FilePair {
         Ok(Self {
             snapshot,
             base,
-            has_comparable_extents: is_same_file_system
-                && kind.is_ok_and(|kind| REFLINK_FILE_SYSTEMS.contains(&kind)),
+            // Their physical addresses are unique within a file system.
+            has_comparable_extents: is_same_file_system && matches!(kind, Ok(XFS | BTRFS)),
         })
     }
 

@@ -24,6 +24,7 @@ use crate::pool::data::ReplicaData;
 use crate::pool::lvm::change_bitmap::ChangeBitmap;
 use crate::pool::lvm::thin_volumes::ThinStore;
 use crate::pool::snapshots::SnapshotReplicaKey;
+use crate::pool::staged::Base;
 use crate::pool::store::{Location, ReplicaStore};
 use files::FilePair;
 use tables::TablePair;
@@ -81,6 +82,37 @@ impl ChangeMap {
         })
     }
 
+    /// Opens the map of a snapshot replica and other data in its pool. Returns `None` unless the map [knows what they
+    /// share](Self::knows_sharing). A replica is written, so its map says only that a range was equal when it was asked for.
+    pub fn since(store: &ReplicaStore, snapshot: SnapshotReplicaKey, base: Base) -> Option<Self> {
+        let of_replica = |key| {
+            let snapshot = ReplicaData::open(&store.snapshot_path(snapshot))?;
+            let replica = ReplicaData::open(&store.replica_paths(key).0)?;
+            Ok(Self {
+                known_end: replica.size.min(snapshot.size),
+                snapshot_size: snapshot.size,
+                source: Source::Files(FilePair::new(snapshot, Some(replica))?),
+                tables: None,
+            })
+        };
+        let map = match (base, &store.0) {
+            (Base::Snapshot(base), _) => Self::open(store, snapshot, Some(base)),
+            (Base::Replica(volume, replica), Location::Directory(_)) => of_replica((volume, replica)),
+            // A scan of a thin volume is checked against its number of chunks, which writes change.
+            (Base::Replica(..), Location::Thin(_)) => return None,
+        };
+        map.ok().filter(Self::knows_sharing)
+    }
+
+    /// Whether the pool tells which blocks are shared. Otherwise all data counts as changed.
+    pub fn knows_sharing(&self) -> bool {
+        match &self.source {
+            Source::Files(files) => files.has_comparable_extents,
+            Source::Thin(_) => true,
+            Source::Unknown => false,
+        }
+    }
+
     /// A map that reports everything as changed.
     pub fn unknown() -> Self {
         Self {
@@ -122,6 +154,18 @@ impl ChangeMap {
     }
 }
 
+/// The parts of the sorted `ranges` that lie in `range`.
+pub fn within(ranges: &[ByteRange], range: ByteRange) -> Vec<ByteRange> {
+    let first = ranges.partition_point(|one| one.end() <= range.offset);
+    let overlapping = ranges
+        .iter()
+        .skip(first)
+        .take_while(|one| one.offset < range.end());
+    overlapping
+        .map(|one| split(split(*one, range.offset).1, range.end()).0)
+        .collect()
+}
+
 fn scan_thin_pool(
     store: &ThinStore,
     snapshot: SnapshotReplicaKey,
@@ -155,7 +199,7 @@ fn split(range: ByteRange, at: u64) -> (ByteRange, ByteRange) {
 }
 
 /// Sorts ranges, joins those that touch or overlap, and drops empty ones.
-fn merge(mut ranges: Vec<ByteRange>) -> Vec<ByteRange> {
+pub fn merge(mut ranges: Vec<ByteRange>) -> Vec<ByteRange> {
     ranges.retain(|range| range.len > 0);
     ranges.sort_by_key(|range| range.offset);
     ranges.dedup_by(|next, last| {

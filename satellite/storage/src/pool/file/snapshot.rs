@@ -1,5 +1,5 @@
-//! Snapshot replicas in file pools. Each is a file next to the replica's data file that either shares its
-//! blocks (reflink: XFS, btrfs) or is filled by the replica server, with copy-on-write.
+//! Snapshot replicas in file pools. Each is a file next to the replica's data file, which shares its blocks (reflink:
+//! XFS, btrfs) or has a copy of them. Unless that takes only a moment, the replica server fills it, with copy-on-write.
 //!
 //! ```text
 //! POOL_DIR/<volume>/s<snapshot>.r<replica>.data              complete and durable
@@ -25,6 +25,7 @@ use stor_satellite_control::failpoint;
 use crate::pool::data::{ReplicaData, reflink};
 use crate::pool::disk_queue::Background;
 use crate::pool::file::replica_files::unfinished;
+use crate::pool::sharing::step_end;
 
 /// A snapshot starts only if one twentieth of the pool is free. The volume continues to write, and each write
 /// to a shared block allocates a new one.
@@ -46,8 +47,20 @@ pub struct EmptySnapshot {
     pub data: ReplicaData,
     /// The final path of the complete snapshot.
     pub path: PathBuf,
-    /// The bytes allocated to the replica's data in the pool.
-    pub allocated: u64,
+    /// How the file gets its data.
+    pub fill: Fill,
+}
+
+/// How a copy-on-write snapshot gets the replica's data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fill {
+    /// It shares the blocks.
+    Share,
+    /// It copies them.
+    Copy {
+        /// The bytes allocated to the replica's data in the pool.
+        allocated: u64,
+    },
 }
 
 /// Checks whether a snapshot can be created. Unless `in_progress` is set, an unfinished file is the leftover
@@ -72,14 +85,22 @@ pub(crate) fn check(
     if space.available < space.total / RESERVE_DIVISOR {
         return Err(SnapshotError::NoSpace);
     }
+    choose_fill(data, reserved).map(drop)
+}
+
+/// Chooses to share blocks if the pool can. Otherwise it must have space for a copy.
+fn choose_fill(data: &Path, reserved: u64) -> Result<Fill, SnapshotError> {
+    let directory = data.parent().unwrap_or(Path::new("/"));
     // Clone an empty file. This tests for reflink support without the cost of a real clone.
     let share = || {
         let (from, to) = (unnamed_file(directory)?, unnamed_file(directory)?);
         reflink(&to, &from).map_err(io::Error::from)
     };
     match share().map_err(|error| to_snapshot_error("test reflink support in", directory, &error)) {
-        Err(SnapshotError::Unsupported) => check_space_for_copy(data, reserved).map(drop),
-        shared => shared,
+        Err(SnapshotError::Unsupported) => {
+            check_space_for_copy(data, reserved).map(|allocated| Fill::Copy { allocated })
+        }
+        shared => shared.map(|()| Fill::Share),
     }
 }
 
@@ -124,15 +145,12 @@ pub(crate) fn take(
         return Err(SnapshotError::Unsupported);
     }
     let from = File::open(data).map_err(|error| to_snapshot_error("open", data, &error))?;
+    let fill = choose_fill(data, reserved)?;
+    if fill != Fill::Share || step_end(&from, ByteRange::new(0, size)) < size {
+        return begin(snapshot, size, fill).map(SnapshotOutcome::Started);
+    }
     let new = unfinished(snapshot);
-    let shared = clone_into(&new, |to| reflink(to, &from).map_err(io::Error::from));
-    let to = match shared {
-        Err(SnapshotError::Unsupported) => {
-            let allocated = check_space_for_copy(data, reserved)?;
-            return begin(snapshot, size, allocated).map(SnapshotOutcome::Started);
-        }
-        shared => shared?,
-    };
+    let to = clone_into(&new, &from)?;
     failpoint::point("copy-shared");
     to.sync_all()
         .map_err(|error| to_snapshot_error("flush", &new, &error))?;
@@ -147,7 +165,7 @@ pub(crate) fn take(
 
 /// Creates the file of a copy-on-write snapshot. First removes the result of any earlier attempt durably,
 /// because it would be mistaken for the result of this attempt.
-pub fn begin(snapshot: &Path, size: u64, allocated: u64) -> Result<EmptySnapshot, SnapshotError> {
+pub fn begin(snapshot: &Path, size: u64, fill: Fill) -> Result<EmptySnapshot, SnapshotError> {
     let new = unfinished(snapshot);
     for earlier in [snapshot, &new] {
         remove(earlier).map_err(|error| to_snapshot_error("remove", earlier, &error))?;
@@ -168,7 +186,7 @@ pub fn begin(snapshot: &Path, size: u64, allocated: u64) -> Result<EmptySnapshot
     Ok(EmptySnapshot {
         data: ReplicaData::from_parts(file, size, None),
         path: snapshot.to_owned(),
-        allocated,
+        fill,
     })
 }
 
@@ -291,7 +309,7 @@ fn copy_data(
 /// Bytes copied per step of a restore.
 const RESTORE_CHUNK_SIZE: u64 = 4 << 20;
 
-fn clone_into(path: &Path, share: impl FnOnce(&File) -> io::Result<()>) -> Result<File, SnapshotError> {
+fn clone_into(path: &Path, from: &File) -> Result<File, SnapshotError> {
     remove(path).map_err(|error| to_snapshot_error("remove", path, &error))?;
     let to = OpenOptions::new()
         .create_new(true)
@@ -300,7 +318,7 @@ fn clone_into(path: &Path, share: impl FnOnce(&File) -> io::Result<()>) -> Resul
         .mode(0o600)
         .open(path)
         .map_err(|error| to_snapshot_error("create", path, &error))?;
-    share(&to).map_err(|error| to_snapshot_error("reflink", path, &error))?;
+    reflink(&to, from).map_err(|error| to_snapshot_error("reflink", path, &error.into()))?;
     Ok(to)
 }
 

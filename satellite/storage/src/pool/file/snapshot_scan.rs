@@ -22,11 +22,19 @@ use crate::pool::snapshots::{SnapshotAction, SnapshotPresence, SnapshotReplicaKe
 /// Minimum interval between space measurements of one snapshot replica. Its shared space changes with every
 /// write to the volume, but measuring a fragmented file is slow.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(20);
+/// The interval is at least this long for each extent that the latest measurements of the pool have listed. They then take
+/// about 1 % of a core, however many snapshots it has.
+const INTERVAL_PER_EXTENT: Duration = Duration::from_micros(300);
+/// A pass measures nothing more after it has listed this many extents, because other work on the pool waits for it.
+const MAX_EXTENTS_PER_PASS: usize = 16_384;
 
 /// Manages the snapshot replicas in one pool of kind `file`. Blocks on disk I/O.
 #[derive(Debug, Default)]
 pub(crate) struct FilePoolSnapshots {
     measured: BTreeMap<SnapshotReplicaKey, (Instant, Space)>,
+    /// The current interval between measurements, and the extents that the current pass has listed.
+    interval: Duration,
+    listed: usize,
 }
 
 impl FilePoolSnapshots {
@@ -36,8 +44,12 @@ impl FilePoolSnapshots {
         pool: &Path,
         work: &BTreeMap<SnapshotReplicaKey, SnapshotTask>,
     ) -> BTreeMap<SnapshotReplicaKey, Result<SnapshotPresence, String>> {
+        let extents: usize = self.measured.values().map(|(_, space)| space.listed).sum();
+        let spread = INTERVAL_PER_EXTENT.saturating_mul(extents.try_into().unwrap_or(u32::MAX));
+        (self.interval, self.listed) = (MEASURE_INTERVAL.max(spread), 0);
         // A pass need not cover every snapshot replica.
-        self.measured.retain(|_, (at, _)| at.elapsed() < MEASURE_INTERVAL);
+        let expiry = self.interval.saturating_mul(10);
+        self.measured.retain(|_, (at, _)| at.elapsed() < expiry);
         for (key, _) in work
             .iter()
             .filter(|(_, work)| work.action == SnapshotAction::Delete)
@@ -76,23 +88,23 @@ impl FilePoolSnapshots {
         if file.metadata()?.len() < size.max(1) {
             return Ok(SnapshotPresence::Missing);
         }
-        let now = Instant::now();
-        if let Some((at, space)) = self.measured.get(&key)
-            && now.duration_since(*at) < MEASURE_INTERVAL
-        {
-            return Ok(present(*space));
+        let (now, last) = (Instant::now(), self.measured.get(&key));
+        let is_due = last.is_none_or(|(at, _)| now.duration_since(*at) >= self.interval);
+        let table = || file::allocated_bytes_of(&replica_files::table_path(&path)).unwrap_or(0);
+        if is_due && self.listed < MAX_EXTENTS_PER_PASS {
+            let mut space = extent_map::space(&file)?;
+            space.allocated += table();
+            self.listed += space.listed;
+            self.measured.insert(key, (now, space));
         }
-        let mut space = extent_map::space(&file)?;
-        space.allocated += file::allocated_bytes_of(&replica_files::table_path(&path)).unwrap_or(0);
-        self.measured.insert(key, (now, space));
-        Ok(present(space))
-    }
-}
-
-fn present(space: Space) -> SnapshotPresence {
-    SnapshotPresence::Present {
-        allocated: space.allocated,
-        exclusive: Some(space.exclusive),
+        let space = self.measured.get(&key).map(|(_, space)| space);
+        Ok(SnapshotPresence::Present {
+            allocated: match space {
+                Some(space) => space.allocated,
+                None => file::allocated_bytes(&file)? + table(),
+            },
+            exclusive: space.map(|space| space.exclusive),
+        })
     }
 }
 

@@ -11,8 +11,8 @@ use stor_satellite_control::failpoint;
 use super::replica_files::{ReplicaFiles, unfinished};
 use super::snapshot::remove;
 use crate::pool::backing::Key;
-use crate::pool::data::reflink;
-use crate::pool::staged::check_reserve;
+use crate::pool::sharing::clone_in_steps;
+use crate::pool::staged::{Base, check_reserve};
 
 /// Prepares a replica's data file. Returns its path and whether it is new, or `None` if the replica is complete.
 pub(crate) fn replica(pool: &Path, key: Key) -> Result<Option<(PathBuf, bool)>, String> {
@@ -45,13 +45,13 @@ pub(crate) fn unpublish(path: &Path, discard: bool) -> Result<PathBuf, String> {
     Ok(temporary)
 }
 
-/// Prepares the snapshot file with the temporary name `path`.
+/// Prepares the snapshot file with the temporary name `path`. Returns the base of which it is a new clone.
 pub(crate) fn snapshot(
     pool: &Path,
     key: Key,
     path: &Path,
-    bases: impl Iterator<Item = PathBuf>,
-) -> Result<(), String> {
+    bases: impl Iterator<Item = (Base, PathBuf)>,
+) -> Result<Option<Base>, String> {
     // For a restore, the pool may hold nothing else of the snapshot's volume.
     let files = ReplicaFiles::of(pool, key.0, key.1);
     files.prepare().map_err(|error| error.to_string())?;
@@ -59,20 +59,21 @@ pub(crate) fn snapshot(
     let space = file::space(directory).map_err(cannot("check the free space of", directory))?;
     check_reserve(space.available, space.total)?;
     let Some(target) = create_if_absent(path)? else {
-        return Ok(());
+        return Ok(None);
     };
     failpoint::point("recopy-begun");
-    for base in bases {
-        let cloned = File::open(&base).and_then(|from| Ok(reflink(&target, &from)?));
-        match cloned {
-            Ok(()) => break,
+    for (base, file) in bases {
+        let is_in_use = matches!(base, Base::Replica(..));
+        match File::open(&file).and_then(|from| clone_in_steps(&target, &from, is_in_use)) {
+            Ok(()) => return Ok(Some(base)),
             // If no base can be cloned, all data is copied from the source.
             Err(error) => {
                 tracing::debug!(path = %path.display(), ?base, %error, "cannot clone the base of a snapshot rebuild");
+                target.set_len(0).map_err(cannot("truncate", path))?;
             }
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Gives a staged snapshot file the final name `path`.

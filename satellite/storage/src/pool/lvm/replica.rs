@@ -214,6 +214,7 @@ mod tests {
             lineage: Lineage(Uuid::from_u128(3)),
             create: None,
             source: None,
+            relative: None,
             downloaded: false,
             format: None,
             checksums: None,

@@ -56,17 +56,19 @@ pub(crate) fn snapshot(
     let (used, total) = store.status().map_err(describe)?.data;
     check_reserve(total.saturating_sub(used), total)?;
     let unfinished = ThinStore::unfinished(&name(key));
+    let mut cloned = None;
     if store.named(&unfinished).map_err(describe)?.is_none() {
         let base_name = |base: &Base| match base {
             Base::Snapshot(key) => name(*key),
             Base::Replica(volume, replica) => ThinStore::name(*volume, *replica, Part::Data),
         };
         // Skip a base that is smaller than the snapshot, because its clone would have to be extended.
-        let fits = |name: &String| {
-            let found = store.named(name);
+        let fits = |base: &Base| {
+            let found = store.named(&base_name(base));
             matches!(found, Ok(Some(lv)) if lv.size >= size)
         };
-        match bases.iter().map(base_name).find(fits) {
+        cloned = bases.iter().copied().find(fits);
+        match cloned.as_ref().map(base_name) {
             Some(base) => store.clone_volume(&base, &unfinished).map_err(describe)?,
             None => store.create_volume(&unfinished, size).map_err(describe)?,
         }
@@ -79,6 +81,7 @@ pub(crate) fn snapshot(
     store.check_node(&lv).map_err(describe)?;
     let mut staged = Staged::open(store.node(&unfinished), size, false)?;
     staged.data = staged.data.of_thin_volume(store, unfinished);
+    staged.base = cloned;
     Ok(staged)
 }
 

@@ -215,6 +215,7 @@ fn new_replica_has_the_table_of_its_data_or_is_converted() {
             checksums: Some(true),
             create: Some(true),
             source,
+            relative: None,
             downloaded: source.is_none(),
             cache: CacheId::default(),
             snapshots: BTreeSet::new(),

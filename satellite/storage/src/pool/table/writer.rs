@@ -11,6 +11,7 @@ use stor_replication::metadata_format::{PAGE, PageId};
 use stor_replication::range::{ByteRange, REGION, SECTOR};
 
 use super::place::Place;
+use super::reader::TableReader;
 use super::{PageFile, slot_of};
 
 /// Maximum number of pages in memory. They cover 1 GiB of data.
@@ -43,6 +44,17 @@ impl TableWriter {
             size,
             state,
         })
+    }
+
+    /// Gives an empty table the entries of `base`, if that has confirmed ones for the same size. Returns whether it has.
+    pub(in crate::pool) fn inherit(&self, base: &TableReader) -> io::Result<bool> {
+        if base.size != self.size || !base.maps.unconfirmed.is_clear() {
+            return Ok(false);
+        }
+        self.file
+            .copy_table(&base.file, &base.maps.occupied, &|| Ok(()))?;
+        lock(&self.state).maps.occupied.or(&base.maps.occupied);
+        Ok(true)
     }
 
     /// Replaces each entry of `range`, in order, with what `change` makes of it.
