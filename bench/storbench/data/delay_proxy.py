@@ -1,5 +1,6 @@
 """A TCP proxy on loopback that delays the responses of a server. Unlike netem, it needs no privileges."""
 
+import re
 import socket
 import time
 from contextlib import suppress
@@ -9,6 +10,7 @@ from threading import Thread
 HOST = "127.0.0.1"
 CHUNK_BYTES = 256 << 10
 MAX_QUEUED_CHUNKS = 1024
+HTTP_REQUEST, MAX_LINE_BYTES = re.compile(rb"^([A-Z]+ \S+) HTTP/1\.1\r\n"), 4096
 
 
 class DelayProxy:
@@ -16,6 +18,7 @@ class DelayProxy:
 
     def __init__(self, server_port: int) -> None:
         self.server_port, self.delay = server_port, 0.0
+        self.http_requests: list[bytes] = []
         self.listener = socket.create_server((HOST, 0))
         self.address = f"{HOST}:{self.listener.getsockname()[1]}"
         Thread(target=self.accept, daemon=True).start()
@@ -34,6 +37,7 @@ class DelayProxy:
             def forward_requests() -> None:
                 with suppress(OSError):
                     while data := client.recv(CHUNK_BYTES):
+                        self.http_requests += HTTP_REQUEST.findall(data, 0, MAX_LINE_BYTES)
                         server.sendall(data)
                 with suppress(OSError):
                     server.shutdown(socket.SHUT_RDWR)

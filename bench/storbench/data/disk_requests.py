@@ -10,16 +10,14 @@ limits reads and writes separately, so the share is at most the client's writes 
 """
 
 import argparse
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from .. import fio, options, process, scenario
+from .. import fio, options, scenario
 from ..cluster import STORAGE_NODES, Cluster
 from ..options import GIB, KIB
 from . import bottlenecks
+from .disks import Disk, loop_disk
 
 BLOCK, STRIDE = 4 * KIB, 128 * KIB
 RATES = (150, 3000)
@@ -30,20 +28,6 @@ CACHES = {"unchecked": 0, "warm": 2, "cold": 1 / 16}
 TITLES = {"unchecked": "without checksums", "warm": "warm checksum cache", "cold": "cold checksum cache"}
 
 
-@dataclass(frozen=True)
-class Disk:
-    """A mounted file system on a device of its own."""
-
-    mount: Path
-    statistics: Path
-
-    def counts(self) -> tuple[int, int]:
-        """Returns the reads and writes, and the flushes. The kernel counts a flush as a write too."""
-        fields = [int(field) for field in self.statistics.read_text().split()]
-        reads, writes, flushes = fields[0], fields[4], fields[15]
-        return reads + writes - flushes, flushes
-
-
 def add_options(parser: argparse.ArgumentParser) -> None:
     scenario.add_options(parser, passes=1)
     add = parser.add_argument
@@ -51,23 +35,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--size", type=options.size, default="32g", help="of the volume, at least 16g (default: 32g)")
     add("--warmup", type=options.count, default=15, help="seconds before each count (default: %(default)s)")
     add("--seconds", type=options.count, default=90, help="of each count (default: %(default)s)")
-
-
-@contextmanager
-def loop_disk(directory: Path, size: int) -> Iterator[Disk]:
-    process.require("mkfs.xfs", "xfsprogs")
-    image, mount = directory / "disk.img", directory / "disk"
-    with image.open("wb") as file:
-        file.truncate(size)
-    mount.mkdir()
-    process.run(["mkfs.xfs", "-q", image])
-    process.run(["mount", "-o", "loop", image, mount])
-    try:
-        device = Path(process.run(["findmnt", "-no", "SOURCE", mount]).strip())
-        yield Disk(mount, Path("/sys/class/block") / device.name / "stat")
-    finally:
-        # The satellite still has files open.
-        process.run(["umount", "--lazy", mount])
 
 
 def filled(stor: Cluster, disk: Disk, size: int, checksums: bool) -> fio.Target:
@@ -82,7 +49,7 @@ def filled(stor: Cluster, disk: Disk, size: int, checksums: bool) -> fio.Target:
 
 def measure(checksums: bool, args: argparse.Namespace, stor: Cluster) -> scenario.Figures:
     figures: scenario.Figures = {}
-    with loop_disk(stor.dir, args.size + 8 * GIB) as disk:
+    with loop_disk(stor.dir / "disk", args.size + 8 * GIB) as disk:
         target = filled(stor, disk, args.size, checksums)
 
         def count(limit: fio.Options) -> tuple[float, float, float]:

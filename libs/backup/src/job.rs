@@ -347,20 +347,22 @@ impl Findings {
         inventory: Inventory,
     ) -> Result<Self, Error> {
         let (mut packs, mut findings) = (Packs::list(volume, inventory).await?, Self::default());
+        let (mut in_order, mut deleted) = (Vec::from_iter(&*records), Vec::new());
         // Neighbours in the inventory should need the same packs.
-        records.sort_by_key(|record| (record.description.branch(), record.description.order()));
-        for record in std::mem::take(records) {
+        in_order.sort_by_key(|record| (record.description.branch(), record.description.order()));
+        for record in in_order {
             let key = (record.description.backup.clone(), record.description.snapshot_id);
-            match packs.condition(&record).await? {
+            match packs.condition(record).await? {
                 Condition::Unsuspected => {}
                 Condition::Cleared => findings.cleared.push(key),
                 // A deletion removes the record before the other objects.
-                Condition::Damaged if unless_damaged(volume.record(&key.0).await)? == Some(None) => continue,
+                Condition::Damaged if unless_damaged(volume.record(&key.0).await)? == Some(None) => {
+                    deleted.push(key.0)
+                }
                 Condition::Damaged => findings.damaged.push(key),
             }
-            records.push(record);
         }
-        records.sort_by(|one, other| one.description.backup.cmp(&other.description.backup));
+        records.retain(|record| !deleted.contains(&record.description.backup));
         best_effort("store the inventory", packs.inventory.store(volume).await);
         let ids = records.iter().map(|record| record.description.snapshot_id);
         findings.existing = (records.len() <= MAX_OWNED).then(|| ids.collect());

@@ -115,7 +115,7 @@ impl Target<Vec<u8>> for RebuildTarget {
     }
 
     fn write(&mut self, range: ByteRange, data: Vec<u8>) -> Result<(), String> {
-        let written = self.content().and_then(|content| content.write(range, &data));
+        let written = self.content().and_then(|content| content.replace(range, &data));
         failpoint::point("recopy-written");
         written.map_err(|error| error.to_string())
     }

@@ -59,7 +59,7 @@ async fn jobs_do_not_read_the_history() {
         all.push(next);
         counts.push(requests.load(Relaxed));
     }
-    assert_eq!(counts[0], counts[1]);
+    assert!(counts[1] <= counts[0], "{counts:?}");
 }
 
 #[tokio::test]

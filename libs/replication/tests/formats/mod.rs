@@ -399,7 +399,7 @@ proptest! {
     #[test]
     fn header_needs_the_features_of_the_previous_release(header in headers(), more in any::<u16>()) {
         let encoded = header.encode(payload_of(&header), 0);
-        prop_assert_eq!(&encoded[70..72], &[0x0f, 0x20]);
+        prop_assert_eq!(&encoded[70..72], &[0x0f, 0x60]);
         let decode = |bits: u16| {
             let mut bytes = encoded;
             bytes[70..72].copy_from_slice(&bits.to_le_bytes());

@@ -218,7 +218,8 @@ fn fencing_fails_a_half_done_request() {
 
 #[test]
 fn sequential_unaligned_writes_start_together() {
-    let mut rig = serving();
+    let mut rig = Rig::new(row(&[A, B], &[], 1), true, Some(A));
+    rig.run(200);
     for index in 0..5 {
         rig.write(1 + index, sectors(1 + 8 * index, 8));
     }

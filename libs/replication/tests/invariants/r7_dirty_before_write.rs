@@ -271,7 +271,7 @@ fn region_stays_dirty_until_its_repair_finishes() {
 #[test]
 fn discard_needs_a_dirty_bit_only_where_data_was_written() {
     let mut stack = written(&[A, B]);
-    for (region, is_marked) in [(8, false), (0, true)] {
+    for (region, is_marked) in [(7, false), (0, true)] {
         let (range, discard, fua) = (ByteRange::new(region << 20, 1 << 20), true, false);
         stack.submit(Request::Zero { range, discard, fua }).unwrap();
         assert_eq!(stack.node(A).disk.stored_dirty.get(region), is_marked);

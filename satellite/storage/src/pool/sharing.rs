@@ -9,7 +9,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use rustix::fs::fstatfs;
+use rustix::fs::{FallocateFlags, fallocate, fstatfs};
 use stor_device::{extent_map, file};
 use stor_replication::metadata_format::PAGE;
 use stor_replication::range::{BLOCK, ByteRange};
@@ -78,6 +78,17 @@ impl ReplicaData {
             .try_for_each(|range| file::clone_range(&self.file, &from.file, range.offset..range.end()))
     }
 
+    /// Writes a range that may be shared, and whose neighbours will not be written soon. For an ordinary write, XFS would
+    /// reserve 128 KiB around it for some minutes.
+    pub fn replace(&self, range: ByteRange, data: &[u8]) -> io::Result<()> {
+        if self.chunk.is_none() {
+            // Without the hole, the write only needs more space.
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            fallocate(&self.file, flags, range.offset, range.len).ok();
+        }
+        self.write(range, data)
+    }
+
     /// Writes `data`, but shares the sectors that the file `relative` has too. That file may change at any time, so the
     /// comparison follows the sharing. After an error, the range must be written again.
     pub fn write_sharing(&self, relative: &Path, range: ByteRange, data: &[u8]) -> io::Result<()> {
@@ -93,7 +104,7 @@ impl ReplicaData {
                 .get(at..at + run.len() * PAGE)
                 .ok_or(io::ErrorKind::InvalidInput)?;
             if run.contains(&true) {
-                self.write(ByteRange::new(range.offset + at as u64, part.len() as u64), part)?;
+                self.replace(ByteRange::new(range.offset + at as u64, part.len() as u64), part)?;
             }
             at += part.len();
         }

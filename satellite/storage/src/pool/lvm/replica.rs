@@ -52,11 +52,8 @@ pub(crate) fn create_if_requested(spec: &ReplicaSpec, store: &ThinStore) -> Resu
     if !metadata.is_staged {
         store.create_volume(&name(Part::Meta), metadata.len)?;
     }
-    let created = store.find(spec.volume, spec.replica)?;
-    let parts: Vec<_> = created.parts().collect();
-    store.create_nodes(&parts);
-    for part in parts {
-        store.check_node(part)?;
+    for part in [Part::Data, Part::Meta] {
+        store.ensure_node(&name(part))?;
     }
     metadata
         .write(&spec.meta, in_sync)

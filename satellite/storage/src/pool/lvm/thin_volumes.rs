@@ -15,13 +15,14 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use stor_device::device_mapper;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use super::ThinError;
 use super::command::Lvm;
 use super::create::is_pool;
-use super::dm_status::{DmStatus, ThinPoolStatus};
+use super::dm_status::{DmStatus, ThinPoolStatus, mapped_name};
 use super::health::check_pool_disks;
 use super::report::Lv;
 use super::suspend_lock::SuspendLock;
@@ -262,6 +263,16 @@ impl ThinStore {
             }
             None => self.create_volume(name, size)?,
         }
+        self.ensure_node(name)
+    }
+
+    /// Makes sure that an active volume has its node. It asks the kernel first, because after a change, a report of LVM
+    /// takes almost as long as the change.
+    pub(crate) fn ensure_node(&self, name: &str) -> Result<(), ThinError> {
+        let mapped = device_mapper::with_table(&mapped_name(&self.group, name));
+        if mapped.is_ok_and(|mapped| self.is_node_of(name, mapped.device)) {
+            return Ok(());
+        }
         let lv = self.named(name)?.ok_or_else(|| ThinError::Node {
             path: self.node(name),
             volume: self.qualified_name(name),
@@ -351,12 +362,13 @@ impl ThinStore {
 
     /// Whether the node in /dev has this volume's device number.
     fn has_node(&self, lv: &Lv) -> bool {
-        let Some((major, minor)) = lv.device else {
-            return false;
-        };
-        fs::metadata(self.node(&lv.name)).is_ok_and(|metadata| {
-            metadata.file_type().is_block_device() && metadata.rdev() == rustix::fs::makedev(major, minor)
-        })
+        lv.device
+            .is_some_and(|(major, minor)| self.is_node_of(&lv.name, rustix::fs::makedev(major, minor)))
+    }
+
+    fn is_node_of(&self, name: &str, device: u64) -> bool {
+        fs::metadata(self.node(name))
+            .is_ok_and(|node| node.file_type().is_block_device() && node.rdev() == device)
     }
 
     /// Fails if the volume's node in /dev is missing or refers to a different device.

@@ -137,7 +137,7 @@ impl ReplicaStore {
             Location::Directory(_) => create::create_if_requested(spec, progress)?,
             Location::Thin(store) => lvm::replica::create_if_requested(spec, store)?,
         }
-        open(spec)
+        open_present(spec)
     }
 }
 
@@ -150,6 +150,10 @@ pub fn open(spec: &ReplicaSpec) -> Result<Files, OpenError> {
     if !is_present {
         return Err(OpenError::Missing);
     }
+    open_present(spec)
+}
+
+fn open_present(spec: &ReplicaSpec) -> Result<Files, OpenError> {
     let pool = match &spec.store.0 {
         Location::Directory(_) if !exists(&spec.data)? => {
             return Err(OpenError::NoData(spec.data.clone()));
