@@ -86,7 +86,7 @@ FEATURES: dict[str, Callable[[Subject], Figures]] = {
     "scrub": lambda one: one.reading(2, lambda: one.ctl("volume scrub {} --wait --rate 4Gi")),
     "move": lambda one: one.reading(1, one.move),
     "export": lambda one: one.timed("volume export {}@base /dev/null --force"),
-    "snapshot": lambda one: one.under_writes("snapshot create {}@new"),
+    "snapshot": lambda one: one.under_writes("snapshot create {}@another"),
     "delete": lambda one: one.under_writes("snapshot delete {}@spare"),
     "clone": lambda one: one.under_writes("volume create {0}-copy --from-snapshot {0}@base"),
     "rollback": Subject.roll_back,
