@@ -36,6 +36,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - uses: actions/setup-node@v4
+        with:
+          node-version-file: controller/console/package.json
       - uses: actions/cache@v4
         with:
           path: |

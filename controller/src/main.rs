@@ -317,7 +317,7 @@ fn main() -> ExitCode {
     let arguments = match Arguments::load(&Cli::command(), std::env::args_os().collect()) {
         Ok(arguments) => arguments,
         Err(error) => {
-            report_fatal(&error.to_string());
+            print_fatal(&error.to_string());
             return error.exit_code();
         }
     };
@@ -360,14 +360,16 @@ fn main() -> ExitCode {
     }
 }
 
+#[expect(
+    clippy::print_stderr,
+    reason = "reports a fatal error before the process exits"
+)]
+fn print_fatal(message: &str) {
+    eprintln!("stor-controller: {message}");
+}
+
 fn report_fatal(message: &str) -> ExitCode {
-    #[expect(
-        clippy::print_stderr,
-        reason = "reports a fatal error before the process exits"
-    )]
-    {
-        eprintln!("stor-controller: {message}");
-    }
+    print_fatal(message);
     ExitCode::FAILURE
 }
 

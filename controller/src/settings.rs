@@ -466,29 +466,26 @@ mod tests {
     fn interrupted_setup_resumes_with_the_same_id() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("new/c1");
-        assert!(matches!(Settings::load(&dir), Err(SettingsError::Missing { .. })));
+        std::assert_matches!(Settings::load(&dir), Err(SettingsError::Missing { .. }));
         let started = Settings::begin(&dir, setup_options("c1")).unwrap();
         assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o777, 0o700);
         assert_eq!(
             (started.peer_address.as_str(), started.api_address.as_str()),
             ("127.0.0.1:3369", "c1.example:3370")
         );
-        assert!(matches!(
-            Settings::load(&dir),
-            Err(SettingsError::Incomplete { .. })
-        ));
-        assert!(matches!(
+        std::assert_matches!(Settings::load(&dir), Err(SettingsError::Incomplete { .. }));
+        std::assert_matches!(
             Settings::begin(&dir, setup_options("c2")),
             Err(SettingsError::Mismatch { .. })
-        ));
+        );
         let again = Settings::begin(&dir, setup_options("c1")).unwrap();
         assert_eq!(again, started);
         let complete = again.complete(&dir).unwrap();
         assert_eq!(Settings::load(&dir).unwrap(), complete);
-        assert!(matches!(
+        std::assert_matches!(
             Settings::begin(&dir, setup_options("c1")),
             Err(SettingsError::Present { .. })
-        ));
+        );
     }
 
     #[test]

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
+use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 use stor_api::client::Filter;
 use stor_api::kubernetes::{CLAIM, NAMESPACE, VOLUME};

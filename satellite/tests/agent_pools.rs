@@ -113,22 +113,16 @@ fn valid_directory_becomes_a_pool_with_a_stable_identity() {
 fn path_that_is_not_a_directory_is_rejected() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let missing = directory.path().join("missing");
-    assert!(matches!(open(&missing), Err(PoolError::Missing { .. })));
+    std::assert_matches!(open(&missing), Err(PoolError::Missing { .. }));
     assert!(
         !missing.exists(),
         "a missing directory may be an unmounted disk, so it must not be created"
     );
     let file = directory.path().join("file");
     fs::write(&file, "x").unwrap();
-    assert!(matches!(open(&file), Err(PoolError::NotADirectory { .. })));
-    assert!(matches!(
-        open(&file.join("below")),
-        Err(PoolError::NotADirectory { .. })
-    ));
-    assert!(matches!(
-        open(Path::new("relative")),
-        Err(PoolError::Relative { .. })
-    ));
+    std::assert_matches!(open(&file), Err(PoolError::NotADirectory { .. }));
+    std::assert_matches!(open(&file.join("below")), Err(PoolError::NotADirectory { .. }));
+    std::assert_matches!(open(Path::new("relative")), Err(PoolError::Relative { .. }));
 }
 
 #[test]
@@ -180,7 +174,7 @@ fn directory_of_volume(pool: &Path) -> String {
 fn two_satellites_cannot_use_one_directory_at_once() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let pool = open(directory.path()).unwrap();
-    assert!(matches!(open(directory.path()), Err(PoolError::Locked { .. })));
+    std::assert_matches!(open(directory.path()), Err(PoolError::Locked { .. }));
     let other_node = OpenContext {
         node: "s2".to_owned(),
         ..opener()
@@ -201,16 +195,16 @@ fn empty_mount_point_is_not_mistaken_for_a_new_pool() {
         known_id: Some(Uuid::new_v4()),
         ..opener()
     };
-    assert!(matches!(
+    std::assert_matches!(
         Pool::open(&spec(directory.path()), &known),
         Err(PoolError::MarkerMissing { .. })
-    ));
+    );
     assert!(!directory.path().join(MARKER).exists());
     open(directory.path()).unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         Pool::open(&spec(directory.path()), &known),
         Err(PoolError::IdMismatch { .. })
-    ));
+    );
 }
 
 #[test]
@@ -219,12 +213,9 @@ fn replaced_or_deleted_marker_of_open_pool_is_detected() {
     let pool = open(directory.path()).unwrap();
     let usage = pool.usage().unwrap();
     marker::write(directory.path(), &Marker::new("s1", "sp01")).unwrap();
-    assert!(matches!(pool.obstacle(usage), Some(PoolError::IdMismatch { .. })));
+    std::assert_matches!(pool.obstacle(usage), Some(PoolError::IdMismatch { .. }));
     fs::remove_file(directory.path().join(MARKER)).unwrap();
-    assert!(matches!(
-        pool.obstacle(usage),
-        Some(PoolError::MarkerMissing { .. })
-    ));
+    std::assert_matches!(pool.obstacle(usage), Some(PoolError::MarkerMissing { .. }));
 }
 
 #[test]

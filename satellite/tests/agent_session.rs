@@ -377,7 +377,7 @@ async fn desired_state_is_delivered() {
         }))
         .await;
     let whole = satellite.desired.recv().await.unwrap();
-    assert!(matches!(whole, DesiredUpdate::Whole(whole) if whole.revision == 7));
+    std::assert_matches!(whole, DesiredUpdate::Whole(whole) if whole.revision == 7);
 
     let delta = proto::DesiredDelta {
         base_revision: 7,

@@ -178,10 +178,7 @@ fn file_from_a_newer_release_is_left_unchanged() {
     let mut bytes = fs::read(&path).unwrap();
     bytes[8] = 3;
     fs::write(&path, &bytes).unwrap();
-    assert!(matches!(
-        Store::load(&path),
-        Err(StoreError::Newer { version: 3, .. })
-    ));
+    std::assert_matches!(Store::load(&path), Err(StoreError::Newer { version: 3, .. }));
     assert_eq!(fs::read(&path).unwrap(), bytes);
 }
 

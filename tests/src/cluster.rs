@@ -397,7 +397,7 @@ impl Cluster {
     /// Waits for a health check with this code.
     pub fn wait_check(&self, code: &str) -> anyhow::Result<Check> {
         wait::that(wait::LONG, &format!("the status has {code}"), || {
-            let checks = self.status()?.map(|status| status.checks).unwrap_or_default();
+            let checks = self.status()?.map_or_default(|status| status.checks);
             let found = checks.iter().find(|check| check.code == code).cloned();
             Ok(found.ok_or_else(|| format!("{checks:?}")))
         })

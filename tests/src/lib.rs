@@ -1,7 +1,5 @@
 //! Harness for the end-to-end and fault tests of Stor, which run real processes.
 
-#![expect(clippy::print_stdout, reason = "tests print their measurements")]
-
 pub mod block;
 pub mod cluster;
 pub mod database;

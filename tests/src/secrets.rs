@@ -131,8 +131,8 @@ fn decode_base64(text: &str) -> Vec<u8> {
     let bits: Vec<bool> = digits
         .flat_map(|digit| (0..6).rev().map(move |bit| digit >> bit & 1 == 1))
         .collect();
-    let byte = |bits: &[bool]| bits.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit));
-    bits.chunks_exact(8).map(byte).collect()
+    let byte = |bits: &[bool; 8]| bits.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit));
+    bits.as_chunks::<8>().0.iter().map(byte).collect()
 }
 
 /// Background collector of the command lines of all processes on the machine.

@@ -73,7 +73,7 @@ fn optimised_satellite_crates_use_no_control_path_library() {
         .keys()
         .filter(|name| name.starts_with("stor-satellite"))
         .collect();
-    assert!(!optimised.is_empty());
+    assert_ne!(optimised.len(), 0);
     for name in optimised {
         let dependencies = &manifest(&folders[name])["dependencies"];
         for library in [

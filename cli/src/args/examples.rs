@@ -43,7 +43,7 @@ pub(super) fn add(command: Command, parent: &str) -> Command {
 /// Adds the examples to the description, which is where a man page has room for them.
 pub(super) fn add_to_man_page(command: Command, parent: &str) -> Command {
     let path = format!("{parent} {}", command.get_name());
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     command
         .long_about(format!("{about}.\n\nExamples:\n{}", lines(&path)))
         .mut_subcommands(|subcommand| add_to_man_page(subcommand, &path))

@@ -46,8 +46,7 @@ pub(super) fn grouped(program: Command) -> Command {
     let style = *program.get_styles().get_header();
     let mut text = program
         .get_before_help()
-        .map(|examples| examples.ansi().to_string())
-        .unwrap_or_default();
+        .map_or_default(|examples| examples.ansi().to_string());
     for (heading, names) in GROUPS {
         let members = names.iter().filter_map(|name| {
             let about = program.find_subcommand(name)?.get_about()?;

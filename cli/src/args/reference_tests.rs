@@ -51,11 +51,8 @@ fn option_table(command: &Command, is_root: bool) -> String {
         .get_arguments()
         .filter(|arg| arg.is_global_set() == is_root && !arg.is_hide_set())
     {
-        let short = arg
-            .get_short()
-            .map(|short| format!("-{short}, "))
-            .unwrap_or_default();
-        let mut help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        let short = arg.get_short().map_or_default(|short| format!("-{short}, "));
+        let mut help = arg.get_help().map_or_default(ToString::to_string);
         if arg.get_action().takes_values() {
             let values: Vec<_> = arg
                 .get_possible_values()

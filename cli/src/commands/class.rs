@@ -176,8 +176,7 @@ fn keep_deleted(class: &Class) -> String {
     class
         .spec
         .keep_deleted_seconds
-        .map(stor_input::duration::exact)
-        .unwrap_or_default()
+        .map_or_default(stor_input::duration::exact)
 }
 
 fn table(classes: &[Class]) -> Table {
@@ -229,7 +228,7 @@ fn describe(class: &Class) -> String {
         .optional("Together in", spec.together.as_deref().unwrap_or_default())
         .optional(
             "Scrub days",
-            &spec.scrub_days.map(|days| days.to_string()).unwrap_or_default(),
+            &spec.scrub_days.map_or_default(|days| days.to_string()),
         )
         .field(
             "Sector size",
@@ -237,17 +236,11 @@ fn describe(class: &Class) -> String {
         )
         .optional(
             "Checksums",
-            &spec
-                .checksums
-                .map(|setting| setting.to_string())
-                .unwrap_or_default(),
+            &spec.checksums.map_or_default(|setting| setting.to_string()),
         )
         .optional(
             "Locality",
-            &spec
-                .locality
-                .map(|setting| setting.to_string())
-                .unwrap_or_default(),
+            &spec.locality.map_or_default(|setting| setting.to_string()),
         )
         .field(
             "Silence timeout",

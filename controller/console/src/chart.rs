@@ -93,7 +93,7 @@ fn io(quantity: &Quantity, history: &[IoSample], latest: Option<&IoRates>) -> Ma
             .iter()
             .map(|sample| (sample.time.as_str(), (quantity.values)(&sample.rates)))
             .collect(),
-        latest: latest.map(quantity.values).unwrap_or_default(),
+        latest: latest.map_or_default(quantity.values),
         format: quantity.format,
         min_scale: quantity.min_scale,
     })
@@ -114,7 +114,7 @@ fn pool(pool: &PoolHistory) -> Markup {
     draw(&Chart {
         title: &format!("Pool {}", pool.name),
         labels: ["Used", "Capacity"],
-        latest: samples.last().map(|(_, values)| *values).unwrap_or_default(),
+        latest: samples.last().map_or_default(|(_, values)| *values),
         samples,
         format: size,
         min_scale: 1024.0,
@@ -173,8 +173,7 @@ fn draw(chart: &Chart<'_>) -> Markup {
 
 fn clock(time: &str, format: &str) -> String {
     time.parse::<jiff::Timestamp>()
-        .map(|time| time.strftime(format).to_string())
-        .unwrap_or_default()
+        .map_or_default(|time| time.strftime(format).to_string())
 }
 
 /// The SVG path through evenly spaced values. An absent value leaves a gap.

@@ -103,7 +103,7 @@ pub fn damage(volume: &Volume, observed: &Observations) -> Damage {
 /// check, also of a snapshot replica without a table.
 #[expect(clippy::disallowed_fields, reason = "it is recorded for the verdicts")]
 pub fn snapshot_state(check: Option<&SnapshotCheck>, report: &SnapshotReplicaStatus) -> CheckState {
-    let mut state = check.map(|check| check.state.clone()).unwrap_or_default();
+    let mut state = check.map_or_default(|check| check.state.clone());
     let is_present = report.state() == SnapshotReplicaState::Present;
     let is_verified = is_present && check.is_some_and(|check| report.verified_run == check.run);
     state.pending = !is_verified && report.state() != SnapshotReplicaState::Failed;

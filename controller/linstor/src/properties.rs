@@ -193,9 +193,7 @@ impl Change {
         let warning = |key: &String| {
             self.sets(key).filter(|value| !scope.honours(key, value))?;
             let alternative = ALTERNATIVES.iter().find(|(prefix, _)| key.starts_with(prefix));
-            let remedy = alternative
-                .map(|(_, instead)| format!("; use {instead}"))
-                .unwrap_or_default();
+            let remedy = alternative.map_or_default(|(_, instead)| format!("; use {instead}"));
             Some(Entry::warning(format!(
                 "the property {key} is stored, but has no effect in Stor{remedy}"
             )))

@@ -167,10 +167,7 @@ async fn token_pins_the_ca_and_revocation_applies_everywhere() {
         ca_file: Some(file.path().to_owned()),
         timeout: TEST_TIMEOUT,
     });
-    assert!(matches!(
-        with_ca.unwrap().nodes().await,
-        Err(Error::Unauthorized(_))
-    ));
+    std::assert_matches!(with_ca.unwrap().nodes().await, Err(Error::Unauthorized(_)));
     // A token of another cluster, and a token of this cluster with a wrong secret.
     let (_other_root, others) = cluster(1).await;
     let foreign = token(&others[0].client(), "ci", TokenRole::Admin).await;
@@ -180,17 +177,17 @@ async fn token_pins_the_ca_and_revocation_applies_everywhere() {
         matches!(&result, Err(Error::Unreachable { tried }) if tried[0].is_certificate_error()),
         "{result:?}"
     );
-    assert!(matches!(
+    std::assert_matches!(
         bearer(controllers[0].url(), &foreign).nodes().await,
         Err(Error::Unauthorized(_))
-    ));
+    );
     let mut parts: Vec<&str> = ci_token.split('-').collect();
     let other = "0".repeat(32);
     parts[2] = &other;
-    assert!(matches!(
+    std::assert_matches!(
         bearer(controllers[0].url(), &parts.join("-")).nodes().await,
         Err(Error::Unauthorized(_))
-    ));
+    );
     // The API cannot create an expired token, so propose one directly.
     let ca_pin = controllers[0].running.cluster().credentials.authority().pin();
     let expired = AccessToken::of(ca_pin, "over", &stor_pki::nonce().unwrap());
@@ -228,7 +225,7 @@ async fn token_pins_the_ca_and_revocation_applies_everywhere() {
     }
     client.send(calls::delete_token("ci")).await.unwrap();
     for one in &using {
-        assert!(matches!(one.nodes().await, Err(Error::Unauthorized(_))));
+        std::assert_matches!(one.nodes().await, Err(Error::Unauthorized(_)));
     }
     stop(others).await;
     stop(controllers).await;

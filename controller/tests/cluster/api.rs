@@ -40,7 +40,7 @@ async fn problem(response: reqwest::Response) -> Problem {
     );
     let problem: Problem = response.json().await.unwrap();
     assert_eq!(problem.status, status);
-    assert!(!problem.title.is_empty());
+    assert_ne!(problem.title, "");
     problem
 }
 

@@ -122,6 +122,6 @@ async fn coverage_is_shown_to_those_who_may_use_the_remote() {
         .await
         .unwrap();
     assert_eq!(without_backup(&tenant, 24).await, ["db0", "db2"]);
-    assert!(tenant.volume("db2").await.unwrap().schedules.is_empty());
+    assert_eq!(tenant.volume("db2").await.unwrap().schedules.first(), None);
     assert!(!tenant.volume_metrics().await.unwrap().contains("_timestamp_"));
 }

@@ -175,7 +175,10 @@ async fn controllers_with_unequal_indexes_convert_alike_and_a_new_one_gets_the_s
         assert!(is_denied(&call(&address, &public, CONVERSION_METHOD).await));
         // Long enough for them to find each other.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert!(join_all([1, 3, 2].map(|number| fixture.stored(number))).await == before);
+        assert_eq!(
+            join_all([1, 3, 2].map(|number| fixture.stored(number))).await,
+            before
+        );
         fixture.start(2).await
     };
     let started = tokio::join!(fixture.start(1), last, fixture.start(3));
@@ -243,6 +246,6 @@ async fn controller_beside_one_of_an_older_release_is_refused_and_unchanged() {
         refusal.contains(&named) && refusal.contains("stop it"),
         "{refusal}"
     );
-    assert!(fixture.stored(1).await == before);
+    assert_eq!(fixture.stored(1).await, before);
     old.abort();
 }

@@ -141,10 +141,10 @@ async fn leadership_can_be_transferred_and_controllers_removed() {
         }))
         .await
         .unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         client.send(calls::transfer_leader("c9")).await,
         Err(Error::NotFound { .. })
-    ));
+    );
     // c2 is the leader, so it transfers leadership before it is removed.
     client.send(calls::remove_controller("c2")).await.unwrap();
     let names: Vec<String> = client
@@ -182,7 +182,7 @@ async fn restarted_controller_keeps_its_state() {
     let locked = server::start(&dir, &elsewhere, Timing::default())
         .await
         .unwrap_err();
-    assert!(!locked.to_string().is_empty());
+    assert_ne!(locked.to_string(), "");
     assert_eq!(client.volume("db1").await.unwrap().id, created.id);
     controller.running.stop().await;
     let again = server::start(&dir, &settings, Timing::default()).await.unwrap();

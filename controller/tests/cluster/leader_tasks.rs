@@ -85,6 +85,6 @@ async fn failing_task_is_reported_while_the_others_continue() {
 
     broken.fails.store(false, Ordering::Relaxed);
     until("the task recovers", async || failures("broken").await == Some(0)).await;
-    assert!(reported().await.is_empty());
+    assert_eq!(reported().await.first(), None);
     driver.abort();
 }

@@ -65,10 +65,10 @@ async fn offline_and_refused_nodes_are_reported_and_not_probed() {
         .iter()
         .filter(|one| one.result == CheckResult::Warning);
     assert_eq!(warnings.map(|one| &one.subject).collect::<Vec<_>>(), ["s2", "s3"]);
-    assert!(matches!(
+    std::assert_matches!(
         client.send(calls::check_node("s4")).await,
         Err(Error::NotFound { .. })
-    ));
+    );
     old.state.lock().unwrap().hello = hello("s3");
     until("s3 is online", async || online(&client.node("s3").await.unwrap())).await;
     assert!(refused().await.is_none());
@@ -85,10 +85,10 @@ async fn node_of_a_tenant_learns_only_the_storage_nodes_of_its_volumes() {
         &tenant_token(&controllers, "a", 1, 1 << 30).await,
     );
     let satellite = join_tenant_node(&controllers, "a", "k1").await;
-    assert!(matches!(
+    std::assert_matches!(
         tenant.send(calls::check_node("k1")).await,
         Err(Error::Unauthorized(_))
-    ));
+    );
 
     assert_eq!(
         admin.send(calls::check_node("k1")).await.unwrap().result,

@@ -160,7 +160,7 @@ fn objects_are_flat_and_differ_from_a_plan() {
     let operations = paths.flat_map(|path| path.as_object().unwrap().values());
     let pointer = "/responses/200/content/application~1json/schema/anyOf/0";
     let objects: Vec<_> = operations.filter_map(|one| one.pointer(pointer)).collect();
-    assert!(!objects.is_empty());
+    assert_ne!(objects.len(), 0);
     for object in objects {
         assert!(validate(object, &plan).is_err(), "{object}");
     }

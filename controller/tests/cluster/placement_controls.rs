@@ -66,13 +66,14 @@ async fn cordoned_node_keeps_its_replicas_and_gets_no_new_ones() {
             .unwrap()
             .cordoned
     );
-    assert!(
+    assert_eq!(
         client
             .send(calls::set_cordoned("s1", true).dry_run())
             .await
             .unwrap()
             .steps
-            .is_empty()
+            .first(),
+        None
     );
     assert!(client.nodes().await.unwrap()[0].cordoned);
     assert_eq!(client.pool("sp01", "s1").await.unwrap().room_bytes, 0);

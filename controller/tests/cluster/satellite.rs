@@ -106,10 +106,8 @@ impl Satellite {
         let (shared, credentials) = (Arc::clone(&state), trust.clone());
         let task = tokio::spawn(async move {
             let mut leader: Option<String> = None;
-            for attempt in 0.. {
-                let address = leader
-                    .take()
-                    .unwrap_or_else(|| format!("https://{}", controllers[attempt % controllers.len()]));
+            for controller in controllers.iter().cycle() {
+                let address = leader.take().unwrap_or_else(|| format!("https://{controller}"));
                 match session(address, &trust, &shared).await {
                     Ok(()) => {}
                     Err(status) => {

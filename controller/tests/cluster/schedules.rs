@@ -50,7 +50,7 @@ async fn schedule_is_validated_created_and_deleted() {
             .len(),
         1
     );
-    assert!(client.schedules().await.unwrap().is_empty());
+    assert_eq!(client.schedules().await.unwrap().first(), None);
     let created = client.send(calls::create_schedule(&valid)).await.unwrap();
     assert_eq!(
         (created.cron.as_str(), created.state),

@@ -227,8 +227,8 @@ async fn failed_creation_leaves_only_its_reason() {
             .unwrap_err();
         assert!(format!("{error:?}").contains(expected), "{error:?}");
     }
-    assert!(client.targets().await.unwrap().is_empty());
-    assert!(client.volume("lun").await.unwrap().attachments.is_empty());
+    assert_eq!(client.targets().await.unwrap().first(), None);
+    assert_eq!(client.volume("lun").await.unwrap().attachments.first(), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -117,11 +117,11 @@ async fn tenants_cannot_see_each_others_objects() {
     let volumes = names(admin.volumes(&alpha_filter).await.unwrap(), |v| v.name);
     assert_eq!(volumes, ["volume-alpha"]);
     // To a tenant, a volume without a tenant is not found. The tenant only learns that the name is in use.
-    assert!(matches!(b.volume("own").await, Err(Error::NotFound { .. })));
-    assert!(matches!(
+    std::assert_matches!(b.volume("own").await, Err(Error::NotFound { .. }));
+    std::assert_matches!(
         b.send(calls::delete_volume("own", true)).await,
         Err(Error::NotFound { .. })
-    ));
+    );
     for name in ["volume-alpha", "own"] {
         let error = b.send(calls::create_volume(&sized(name, GIB))).await.unwrap_err();
         assert!(
@@ -131,10 +131,10 @@ async fn tenants_cannot_see_each_others_objects() {
     }
     // A tenant's volume cannot be attached on another tenant's node, even by an admin. A tenant can attach
     // only on its own nodes.
-    assert!(matches!(
+    std::assert_matches!(
         b.send(calls::attach("volume-beta", &attached("s1"))).await,
         Err(Error::NotFound { .. })
-    ));
+    );
     b.send(calls::create_volume(&sized("idle-beta", GIB)))
         .await
         .unwrap();
@@ -156,10 +156,10 @@ async fn tenants_cannot_see_each_others_objects() {
         );
     }
     tenant_isolation::assert_isolated(&controllers, &token_a, &token_b).await;
-    assert!(matches!(
+    std::assert_matches!(
         admin.send(calls::delete_tenant("alpha")).await,
         Err(Error::Conflict(_))
-    ));
+    );
     assert_ne!(admin.status().await.unwrap().health, Health::Err);
     for controller in controllers {
         controller.running.stop().await;
@@ -215,18 +215,18 @@ async fn concurrent_requests_cannot_exceed_the_quota() {
     })
     .await;
     a.send(calls::change_volume(&name, &resize_to(8))).await.unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         a.send(calls::change_volume(&name, &resize_to(9))).await,
         Err(Error::Conflict(_))
-    ));
+    );
     let unlimited = TenantChange {
         quota_bytes: Some(0),
         ..TenantChange::default()
     };
-    assert!(matches!(
+    std::assert_matches!(
         a.send(calls::change_tenant("a", &unlimited)).await,
         Err(Error::Unauthorized(_))
-    ));
+    );
     admin.send(calls::change_tenant("a", &unlimited)).await.unwrap();
     a.send(calls::change_volume(&name, &resize_to(9))).await.unwrap();
     // A tenant can neither see nor use pools that are not assigned to it.
@@ -236,7 +236,7 @@ async fn concurrent_requests_cannot_exceed_the_quota() {
         ..TenantChange::default()
     };
     admin.send(calls::change_tenant("a", &other_pool)).await.unwrap();
-    assert!(a.pools().await.unwrap().is_empty());
+    assert_eq!(a.pools().await.unwrap().first(), None);
     let error = a.send(calls::create_volume(&sized("w", GIB))).await.unwrap_err();
     assert!(error.problem().unwrap().code() == "no-placement", "{error}");
     for controller in controllers {

@@ -111,10 +111,10 @@ async fn volume_lifecycle_from_create_to_delete() {
     })
     .await;
 
-    assert!(matches!(
+    std::assert_matches!(
         client.send(calls::delete_volume("db1", false)).await,
         Err(Error::Conflict(_))
-    ));
+    );
     until("the old node has released the volume", async || {
         matches!(
             client.send(calls::detach("db1", "k1", false)).await,
@@ -199,7 +199,7 @@ async fn rejections_state_their_reason() {
         }
         other => panic!("{other:?}"),
     }
-    assert!(matches!(client.volume("db1").await, Err(Error::NotFound { .. })));
+    std::assert_matches!(client.volume("db1").await, Err(Error::NotFound { .. }));
 
     client.send(calls::create_volume(&spec("db1"))).await.unwrap();
     client.send(calls::create_volume(&spec("db1"))).await.unwrap();
@@ -207,9 +207,7 @@ async fn rejections_state_their_reason() {
         size_bytes: 2 << 30,
         ..spec("db1")
     };
-    assert!(
-        matches!(client.send(calls::create_volume(&larger)).await, Err(Error::Conflict(p)) if p.code() == "exists")
-    );
+    std::assert_matches!(client.send(calls::create_volume(&larger)).await, Err(Error::Conflict(p)) if p.code() == "exists");
     for invalid in [
         VolumeSpec {
             size_bytes: 0,
@@ -260,19 +258,19 @@ async fn rejections_state_their_reason() {
         class: Some("gold".into()),
         ..spec("db9")
     };
-    assert!(matches!(
+    std::assert_matches!(
         client.send(calls::create_volume(&unknown_class)).await,
         Err(Error::NotFound { .. })
-    ));
+    );
 
-    assert!(matches!(
+    std::assert_matches!(
         client.send(calls::attach("nope", &on("k1"))).await,
         Err(Error::NotFound { .. })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         client.send(calls::attach("db1", &on("k9"))).await,
         Err(Error::NotFound { .. })
-    ));
+    );
     let fuse = AttachmentSpec {
         transport: Some("fuse".into()),
         ..on("k1")
@@ -285,10 +283,10 @@ async fn rejections_state_their_reason() {
         transport: Some("tape".into()),
         ..on("k1")
     };
-    assert!(matches!(
+    std::assert_matches!(
         client.send(calls::attach("db1", &unknown)).await,
         Err(Error::Invalid(_))
-    ));
+    );
     client
         .send(calls::create_node(&node("k2", NodeKind::Diskless)))
         .await
@@ -297,13 +295,11 @@ async fn rejections_state_their_reason() {
         Error::Conflict(problem) => assert_eq!(problem.code(), "node-offline"),
         other => panic!("{other:?}"),
     }
-    assert!(
-        matches!(client.send(calls::delete_node("s1", false)).await, Err(Error::Conflict(p)) if p.code() == "in-use")
-    );
-    assert!(matches!(
+    std::assert_matches!(client.send(calls::delete_node("s1", false)).await, Err(Error::Conflict(p)) if p.code() == "in-use");
+    std::assert_matches!(
         client.send(calls::create_pool(&pool("k1"))).await,
         Err(Error::Conflict(_))
-    ));
+    );
     for dir in ["relative", "/", "/a/../b", "/a//b", ""] {
         let invalid = stor_api::objects::PoolSpec {
             dir: dir.into(),
@@ -343,7 +339,7 @@ async fn class_supplies_defaults_and_dry_run_changes_nothing() {
     let plan = client.send(calls::create_volume(&safe).dry_run()).await.unwrap();
     assert_eq!(plan.steps.len(), 4, "{:?}", plan.steps);
     assert!(plan.placement.iter().all(|verdict| verdict.chosen));
-    assert!(client.volumes(&Filter::default()).await.unwrap().is_empty());
+    assert_eq!(client.volumes(&Filter::default()).await.unwrap().first(), None);
     let volume = client.send(calls::create_volume(&safe)).await.unwrap();
     assert_eq!((volume.replicas.len(), volume.min_in_sync), (3, 2));
     let plan = client.send(calls::create_volume(&safe).dry_run()).await.unwrap();
@@ -556,7 +552,7 @@ async fn forced_delete_leaves_a_tombstone_for_the_offline_node() {
     );
 
     client.send(calls::delete_volume("db1", true)).await.unwrap();
-    assert!(matches!(client.volume("db1").await, Err(Error::NotFound { .. })));
+    std::assert_matches!(client.volume("db1").await, Err(Error::NotFound { .. }));
     let tombstones = client.tombstones(&Filter::default()).await.unwrap();
     assert_eq!(tombstones.len(), 1);
     assert_eq!(

@@ -220,7 +220,7 @@ impl Controller {
                 Err(Error::NotFound { .. }) => None,
                 Err(error) => return Err(status(&error)),
             };
-            let attachments = volume.map(|volume| volume.attachments).unwrap_or_default();
+            let attachments = volume.map_or_default(|volume| volume.attachments);
             let Some(attachment) = attachments.iter().find(|attachment| attachment.node == node) else {
                 self.pending_detaches.forget(id, node);
                 return Ok(());

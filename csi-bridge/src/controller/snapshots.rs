@@ -1,5 +1,6 @@
 //! Snapshots of single volumes.
 
+use k8s_openapi::jiff::Timestamp;
 use stor_api::calls;
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{Snapshot, SnapshotSpec, SnapshotState, SnapshotsSpec};
@@ -216,7 +217,7 @@ impl Controller {
 /// Converts the creation time of the snapshot or backup `name`.
 pub(super) fn creation_time(name: &str, text: &str) -> Result<prost_types::Timestamp, Status> {
     let invalid = |_| Status::internal(format!("snapshot {name} has an invalid creation time {text:?}"));
-    let created: jiff::Timestamp = text.parse().map_err(invalid)?;
+    let created: Timestamp = text.parse().map_err(invalid)?;
     Ok(prost_types::Timestamp {
         seconds: created.as_second(),
         nanos: created.subsec_nanosecond(),

@@ -117,7 +117,10 @@ mod tests {
             };
             changes(&recorded, &request).into_values().collect::<Vec<_>>()
         };
-        assert!(changed(xfs(Mode::MultiNodeMultiWriter)).is_empty());
+        assert_eq!(
+            changed(xfs(Mode::MultiNodeMultiWriter)),
+            [] as [std::string::String; 0]
+        );
         let mut block = xfs(Mode::SingleNodeSingleWriter);
         block.access_type = Some(AccessType::Block(BlockVolume {}));
         assert_eq!(changed(block), ["ReadWriteOncePod", BLOCK, ""]);

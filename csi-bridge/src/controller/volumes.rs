@@ -231,8 +231,7 @@ pub(super) fn page<T>(
         all.truncate(max_entries);
         next = all
             .last()
-            .map(|last| format!("{PAGE_TOKEN_PREFIX}{}", key(last)))
-            .unwrap_or_default();
+            .map_or_default(|last| format!("{PAGE_TOKEN_PREFIX}{}", key(last)));
     }
     Ok((all, next))
 }

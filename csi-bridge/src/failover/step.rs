@@ -7,6 +7,7 @@ use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::{Api, Resource as _, ResourceExt as _};
 use serde_json::json;
@@ -325,7 +326,7 @@ fn failure(uid: &str, message: &str) -> Patch<serde_json::Value> {
         "status": "True",
         "reason": "DeletionByStor",
         "message": message,
-        "lastTransitionTime": Time(jiff::Timestamp::now()),
+        "lastTransitionTime": Time(Timestamp::now()),
     });
     // The UID cannot change, so it acts as a precondition.
     Patch::Strategic(

@@ -124,7 +124,8 @@ async fn pod_that_a_finalizer_keeps_is_failed() {
 async fn pod_on_a_node_without_stor_is_told_and_released_once_it_is_stuck() {
     let mut objects = objects();
     objects["nodes/n"] = json!({"metadata": {"name": "n"}});
-    objects["pods"]["items"][0]["metadata"]["deletionTimestamp"] = json!(jiff::Timestamp::now().to_string());
+    objects["pods"]["items"][0]["metadata"]["deletionTimestamp"] =
+        json!(k8s_openapi::jiff::Timestamp::now().to_string());
     assert_eq!(
         step(Verdict::Stranded, objects.clone()).await,
         "POST StorUnreachable"

@@ -117,7 +117,9 @@ mod tests {
         for observation in observations.split(' ') {
             let (second, letters) = observation.split_once(':').unwrap();
             let nodes = letters.char_indices().map(|(index, letter)| {
-                let not_ready_since = letter.is_uppercase().then_some(jiff::Timestamp::UNIX_EPOCH);
+                let not_ready_since = letter
+                    .is_uppercase()
+                    .then_some(k8s_openapi::jiff::Timestamp::UNIX_EPOCH);
                 (
                     index.to_string(),
                     Summary {

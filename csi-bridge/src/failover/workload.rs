@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Toleration, Volume};
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
 const OPT_OUT: &str = "stor.dev/failover";

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use k8s_openapi::jiff::Timestamp;
 use kube::api::PostParams;
 use kube::{Api, Client};
 use tokio::sync::{Notify, watch};
@@ -77,7 +78,7 @@ impl Election {
     /// Acquires and renews the Lease for as long as the process runs. Cancel-safe.
     pub(super) async fn run(&self) -> Infallible {
         let pod = std::env::var("HOSTNAME").unwrap_or_default();
-        let identity = format!("{pod}_{}", jiff::Timestamp::now().as_nanosecond());
+        let identity = format!("{pod}_{}", Timestamp::now().as_nanosecond());
         let mut candidate = Candidate::new(identity, Instant::now());
         loop {
             let (started, lease) = (Instant::now(), &self.name);
@@ -111,7 +112,7 @@ impl Election {
         let spec = lease.spec.get_or_insert_default();
         spec.holder_identity = Some(candidate.identity.clone());
         spec.lease_duration_seconds = Some(LEASE_SECONDS);
-        spec.renew_time = Some(MicroTime(jiff::Timestamp::now()));
+        spec.renew_time = Some(MicroTime(Timestamp::now()));
         let params = PostParams::default();
         if lease.metadata.resource_version.is_some() {
             self.leases.replace(&self.name, &params, &lease).await?;

@@ -9,6 +9,7 @@ use std::fmt::Debug;
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::serde::de::DeserializeOwned;
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, Config};
@@ -82,7 +83,7 @@ pub(crate) fn client() -> anyhow::Result<Client> {
 pub(crate) async fn warn(client: &Client, object: &ObjectReference, reason: &str, message: String) {
     let namespace = object.namespace.as_deref().unwrap_or("default");
     tracing::warn!(namespace, object = object.name.as_deref(), reason, "{message}");
-    let now = Time(jiff::Timestamp::now());
+    let now = Time(Timestamp::now());
     let event = Event {
         metadata: ObjectMeta {
             generate_name: Some("stor-".to_owned()),

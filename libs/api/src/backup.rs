@@ -300,6 +300,6 @@ mod tests {
         let mut newer = bytes;
         newer[8] = 2;
         std::fs::write(&path, newer).unwrap();
-        assert!(matches!(check(&path), Err(BackupError::Newer { found: 2, .. })));
+        std::assert_matches!(check(&path), Err(BackupError::Newer { found: 2, .. }));
     }
 }

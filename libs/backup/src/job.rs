@@ -357,7 +357,7 @@ impl Findings {
                 Condition::Cleared => findings.cleared.push(key),
                 // A deletion removes the record before the other objects.
                 Condition::Damaged if unless_damaged(volume.record(&key.0).await)? == Some(None) => {
-                    deleted.push(key.0)
+                    deleted.push(key.0);
                 }
                 Condition::Damaged => findings.damaged.push(key),
             }

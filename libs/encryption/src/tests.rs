@@ -57,10 +57,10 @@ fn only_the_right_passphrase_unwraps() {
     let wrapped = key.wrap(&passphrase("right")).unwrap();
     assert!(wrapped.len() < 1024 && wrapped.bytes().all(|byte| byte.is_ascii_graphic()));
     assert_eq!(DataKey::unwrap(&wrapped, &passphrase("right")).unwrap(), key);
-    assert!(matches!(
+    std::assert_matches!(
         DataKey::unwrap(&wrapped, &passphrase("wrong")),
         Err(Error::WrongKey)
-    ));
+    );
 }
 
 #[test]
@@ -69,10 +69,10 @@ fn excessive_costs_and_later_formats_are_rejected() {
         let parsed = WRAPPED.replace(":64:1:", cost).parse::<WrappedKey>();
         assert!(matches!(parsed, Err(Error::Malformed)), "{cost}");
     }
-    assert!(matches!(
+    std::assert_matches!(
         "stor-key:2:x".parse::<WrappedKey>(),
         Err(Error::UnsupportedFormat(2))
-    ));
+    );
 }
 
 #[test]
@@ -101,13 +101,10 @@ fn editors_do_not_change_a_passphrase() {
 #[test]
 fn empty_and_oversized_keys_are_rejected() {
     for content in ["", "\n", "\u{feff}\r\n"] {
-        assert!(matches!(Passphrase::new(content.as_bytes()), Err(Error::Empty)));
+        std::assert_matches!(Passphrase::new(content.as_bytes()), Err(Error::Empty));
     }
     assert!(Passphrase::new(&[1; Passphrase::MAX_BYTES]).is_ok());
-    assert!(matches!(
-        Passphrase::read(Path::new("/dev/zero")),
-        Err(Error::TooLarge)
-    ));
+    std::assert_matches!(Passphrase::read(Path::new("/dev/zero")), Err(Error::TooLarge));
 }
 
 #[test]

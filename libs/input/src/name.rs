@@ -27,17 +27,38 @@ macro_rules! new_name {
         }
     };
 }
-new_name!(/// The name of a new node.
-    node_name, Kind::Node);
-new_name!(/// The name of a new controller.
-    controller_name, Kind::Controller);
-new_name!(/// The name of a new pool.
-    pool_name, Kind::Pool);
-new_name!(/// The name of a new class.
-    class_name, Kind::Class);
-new_name!(/// The name of a new volume.
-    volume_name, Kind::Volume);
-new_name!(/// The name of a new token.
-    token_name, Kind::Token);
-new_name!(/// The name of a new tenant.
-    tenant_name, Kind::Tenant);
+new_name!(
+    /// The name of a new node.
+    node_name,
+    Kind::Node
+);
+new_name!(
+    /// The name of a new controller.
+    controller_name,
+    Kind::Controller
+);
+new_name!(
+    /// The name of a new pool.
+    pool_name,
+    Kind::Pool
+);
+new_name!(
+    /// The name of a new class.
+    class_name,
+    Kind::Class
+);
+new_name!(
+    /// The name of a new volume.
+    volume_name,
+    Kind::Volume
+);
+new_name!(
+    /// The name of a new token.
+    token_name,
+    Kind::Token
+);
+new_name!(
+    /// The name of a new tenant.
+    tenant_name,
+    Kind::Tenant
+);

@@ -115,29 +115,32 @@ impl Reader<'_> {
             let (line, budget) = (span.start.line(), self.budget);
             let too_deep = || error(line, format!("values are nested more than {MAX_DEPTH} deep"));
             let (content, anchor, size) = match event {
-                Event::SequenceEnd | Event::MappingEnd => break,
-                Event::Scalar(.., Some(_))
-                | Event::SequenceStart(.., Some(_))
-                | Event::MappingStart(.., Some(_)) => {
+                Event::SequenceEnd { .. } | Event::MappingEnd { .. } => break,
+                Event::Scalar { tag: Some(_), .. }
+                | Event::SequenceStart { tag: Some(_), .. }
+                | Event::MappingStart { tag: Some(_), .. } => {
                     return Err(error(
                         line,
                         "YAML tags are not supported; quote a value that begins with !",
                     ));
                 }
-                Event::Scalar(text, ScalarStyle::Plain, anchor, None)
-                    if matches!(&*text, "" | "~" | "null" | "Null" | "NULL") =>
-                {
-                    (Content::Null, anchor, 0)
+                Event::Scalar {
+                    value,
+                    style: ScalarStyle::Plain { .. },
+                    anchor_id,
+                    ..
+                } if matches!(&*value, "" | "~" | "null" | "Null" | "NULL") => (Content::Null, anchor_id, 0),
+                Event::Scalar { value, anchor_id, .. } => {
+                    (Content::Text(Rc::from(&*value)), anchor_id, value.len())
                 }
-                Event::Scalar(text, _, anchor, None) => (Content::Text(Rc::from(&*text)), anchor, text.len()),
-                Event::SequenceStart(..) | Event::MappingStart(..) if depth == MAX_DEPTH => {
+                Event::SequenceStart { .. } | Event::MappingStart { .. } if depth == MAX_DEPTH => {
                     return Err(too_deep());
                 }
-                Event::SequenceStart(_, anchor, None) => {
-                    (Content::List(self.nodes(depth + 1)?.into()), anchor, 0)
+                Event::SequenceStart { anchor_id, .. } => {
+                    (Content::List(self.nodes(depth + 1)?.into()), anchor_id, 0)
                 }
-                Event::MappingStart(_, anchor, None) => (mapping(&self.nodes(depth + 1)?)?, anchor, 0),
-                Event::Alias(anchor) => match self.anchors.get(&anchor) {
+                Event::MappingStart { anchor_id, .. } => (mapping(&self.nodes(depth + 1)?)?, anchor_id, 0),
+                Event::Alias { anchor_id, .. } => match self.anchors.get(&anchor_id) {
                     None => return Err(error(line, "an alias refers to a value that contains it")),
                     Some((content, _)) if depth + content.depth() > MAX_DEPTH => return Err(too_deep()),
                     Some((content, size)) => (content.clone(), 0, *size),

@@ -188,9 +188,7 @@ impl Credentials {
         let trust_bundle = TrustBundle {
             ca_certificates: roots,
             cross_signed: section(CROSS_SIGNED_LABEL).map(|der| der.to_vec().into()),
-            revoked: section(REVOKED_LABEL)
-                .map(RevokedKeys::from_bytes)
-                .unwrap_or_default(),
+            revoked: section(REVOKED_LABEL).map_or_default(RevokedKeys::from_bytes),
         };
         Ok(Some(Self {
             key,

@@ -169,10 +169,10 @@ fn ca_and_credentials_survive_store_and_load() {
     assert_eq!(read.roots(), [ca.certificate().clone()]);
     Trust::new(read).unwrap();
     std::fs::write(&path, "nonsense").unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         Credentials::load(&path),
         Err(stor_pki::CredentialsError::Invalid(_))
-    ));
+    );
 }
 
 #[tokio::test]

@@ -39,14 +39,10 @@ fn open_rejects_missing_file_and_create_rejects_existing_file() {
     let dir = dir();
     let path = dir.path().join("data");
     let missing = open_data(&path, OpenData::Existing).unwrap_err();
-    assert!(
-        matches!(&missing, OpenDataError::Open { source, .. } if source.kind() == io::ErrorKind::NotFound)
-    );
+    std::assert_matches!(&missing, OpenDataError::Open { source, .. } if source.kind() == io::ErrorKind::NotFound);
     fs::write(&path, "precious").unwrap();
     let existing = open_data(&path, OpenData::Create { size: 4096 }).unwrap_err();
-    assert!(
-        matches!(&existing, OpenDataError::Open { source, .. } if source.kind() == io::ErrorKind::AlreadyExists)
-    );
+    std::assert_matches!(&existing, OpenDataError::Open { source, .. } if source.kind() == io::ErrorKind::AlreadyExists);
     assert_eq!(fs::read(&path).unwrap(), b"precious");
 }
 

@@ -234,9 +234,7 @@ impl Socket {
             other => other?,
         };
         let family = |response: &[u8]| {
-            let groups = attribute(response, FAMILY_GROUPS)
-                .map(attributes)
-                .unwrap_or_default();
+            let groups = attribute(response, FAMILY_GROUPS).map_or_default(attributes);
             let group = groups
                 .first()
                 .and_then(|(_, group)| u32_at(attribute(group, GROUP_ID)?, 0));

@@ -90,7 +90,7 @@ fn loop_device_is_attached_resized_and_detached() {
         .unwrap()
         .read_exact_at(&mut read_back, 4096)
         .unwrap();
-    assert!(read_back == [0xab; 4096]);
+    assert_eq!(read_back, [0xab; 4096]);
     OpenOptions::new()
         .write(true)
         .open(&path)
@@ -299,7 +299,7 @@ fn mount_error_names_the_missing_mount_point() {
         return;
     }
     let error = fusemount::mount("/nowhere/at/all".as_ref(), MountOptions::default()).unwrap_err();
-    assert!(matches!(error, MountError::Mount { .. }));
+    std::assert_matches!(error, MountError::Mount { .. });
     assert!(error.to_string().contains("/nowhere/at/all"), "{error}");
 }
 

@@ -106,12 +106,7 @@ impl Node {
     ) -> Self {
         Self {
             quarantined: Quarantine::load(&paths).key().is_some(),
-            cluster: watch::Sender::new(
-                store
-                    .desired()
-                    .map(|desired| desired.cluster.clone())
-                    .unwrap_or_default(),
-            ),
+            cluster: watch::Sender::new(store.desired().map_or_default(|desired| desired.cluster.clone())),
             gateway: crate::gateway::support::watch(),
             state_space: SpaceWatch::start(paths.root()),
             paths,
@@ -396,8 +391,7 @@ impl Node {
             timeline: self
                 .store
                 .desired()
-                .map(|desired| desired.timeline.clone())
-                .unwrap_or_default(),
+                .map_or_default(|desired| desired.timeline.clone()),
             searched: self.storage.is_searched(),
             state_directory: Some(self.state_space.report(if failing {
                 &self.last_logged_error

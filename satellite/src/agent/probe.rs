@@ -87,12 +87,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::open(dir.path(), "k1").unwrap();
         let (root, long) = (dir.path().to_owned(), Duration::from_mins(1));
-        assert!(matches!(ask(&root, long), Err(ProbeError::NotRunning { .. })));
+        std::assert_matches!(ask(&root, long), Err(ProbeError::NotRunning { .. }));
         let listener = ProbeListener::bind(state.paths());
         let asked = tokio::task::spawn_blocking(move || ask(&root, long));
         listener.answer().await;
         asked.await.unwrap().unwrap();
         let unanswered = ask(dir.path(), Duration::from_millis(20));
-        assert!(matches!(unanswered, Err(ProbeError::Timeout(_))));
+        std::assert_matches!(unanswered, Err(ProbeError::Timeout(_)));
     }
 }

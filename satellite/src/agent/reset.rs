@@ -148,7 +148,7 @@ mod tests {
         ] {
             fs::write(file, "x").unwrap();
         }
-        assert!(matches!(reset(&root, &devices), Err(ResetError::Running(_))));
+        std::assert_matches!(reset(&root, &devices), Err(ResetError::Running(_)));
         drop(state);
         assert_eq!(reset(&root, &devices).unwrap().as_deref(), Some("k1"));
         assert!(key.exists());

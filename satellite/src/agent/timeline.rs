@@ -158,14 +158,11 @@ mod tests {
         pin.admit("c", 1).unwrap();
         pin.admit("f", 5).unwrap();
         fs::write(&path, b"{").unwrap();
-        assert!(matches!(
-            TimelinePin::load(&path),
-            Err(TimelineError::Corrupt { .. })
-        ));
+        std::assert_matches!(TimelinePin::load(&path), Err(TimelineError::Corrupt { .. }));
         fs::write(&path, br#"{"version":2,"otherwise":9}"#).unwrap();
-        assert!(matches!(
+        std::assert_matches!(
             TimelinePin::load(&path),
             Err(TimelineError::Newer { version: 2, .. })
-        ));
+        );
     }
 }

@@ -71,8 +71,10 @@ fn gnu_build_id(file: &File) -> Option<Vec<u8>> {
         count * PROGRAM_HEADER_BYTES,
     )?;
     let mut notes = table
-        .chunks_exact(PROGRAM_HEADER_BYTES)
-        .filter(|segment| field(segment, 0) == Some(PT_NOTE.to_le_bytes()));
+        .as_chunks::<PROGRAM_HEADER_BYTES>()
+        .0
+        .iter()
+        .filter(|segment| field(*segment, 0) == Some(PT_NOTE.to_le_bytes()));
     notes.find_map(|segment| {
         let length = usize::try_from(u64::from_le_bytes(field(segment, 32)?)).ok()?;
         find_in_notes(&read(u64::from_le_bytes(field(segment, 8)?), length)?)

@@ -259,9 +259,6 @@ mod tests {
         link.outgoing.closed().await;
         assert!(link.send(&ToEngine::Stop), "the link would be dropped");
         let kinds = [events.recv().await, events.recv().await].map(|event| event.unwrap().kind);
-        assert!(matches!(
-            kinds,
-            [LinkEventKind::Up { .. }, LinkEventKind::Lost(_)]
-        ));
+        std::assert_matches!(kinds, [LinkEventKind::Up { .. }, LinkEventKind::Lost(_)]);
     }
 }

@@ -306,7 +306,7 @@ impl Volumes {
             .tasks
             .get(&volume)
             .and_then(|volume| volume.status.borrow().clone());
-        status.map(|status| status.reason).unwrap_or_default()
+        status.map_or_default(|status| status.reason)
     }
 }
 

@@ -478,7 +478,7 @@ mod tests {
         ] {
             assert!(if_usable(|| Err::<(), _>(error), false).is_err());
         }
-        assert!(matches!(if_usable(|| Ok(()), false), Ok(Some(()))));
+        std::assert_matches!(if_usable(|| Ok(()), false), Ok(Some(())));
     }
 
     #[test]

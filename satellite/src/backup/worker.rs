@@ -226,9 +226,7 @@ impl Worker {
             .last_failure
             .as_ref()
             .filter(|(_, done)| shared.progress.done_bytes() <= *done);
-        current
-            .map(|(message, _)| format!("retrying: {message}"))
-            .unwrap_or_default()
+        current.map_or_default(|(message, _)| format!("retrying: {message}"))
     }
 }
 

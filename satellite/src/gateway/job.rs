@@ -162,7 +162,7 @@ mod tests {
     fn port_of_another_server_is_refused() {
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut portal = server.local_addr().unwrap();
-        assert!(matches!(check_port(portal), Err(TargetError::PortInUse(_))));
+        std::assert_matches!(check_port(portal), Err(TargetError::PortInUse(_)));
         portal.set_ip([127, 0, 0, 2].into());
         check_port(portal).unwrap();
     }

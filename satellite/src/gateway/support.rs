@@ -70,7 +70,7 @@ pub(crate) fn probe() -> Vec<TransportProbe> {
         TransportProbe {
             name: protocol.name().to_owned(),
             available: missing.is_none(),
-            remedy: missing.map(|error| error.to_string()).unwrap_or_default(),
+            remedy: missing.map_or_default(|error| error.to_string()),
         }
     };
     Protocol::ALL.map(probe).into()

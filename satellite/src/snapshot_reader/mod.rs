@@ -131,10 +131,7 @@ impl SnapshotReader {
             return Err(unreachable(failure));
         }
         if versions.len() == 1 && self.is_covered(&versions) {
-            let data = versions
-                .pop()
-                .map(|(sectors, _)| sectors.data)
-                .unwrap_or_default();
+            let data = versions.pop().map_or_default(|(sectors, _)| sectors.data);
             return Ok(Content {
                 data,
                 ..Content::default()

@@ -248,7 +248,7 @@ async fn engine_that_ignores_stop_is_killed() {
         (!world.paths.engine(world.volume).exists()).then_some(())
     })
     .await;
-    assert!(world.engine_log().is_empty());
+    assert_eq!(world.engine_log(), "");
 }
 
 #[tokio::test]

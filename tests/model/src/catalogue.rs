@@ -65,9 +65,9 @@ fn end_all(state: &mut State) {
 /// Terminates an engine and closes its sessions. It takes no further steps.
 pub(crate) fn end(state: &mut State, engine: usize, phase: Phase) {
     let epoch = state.engines[engine].epoch;
-    for replica in 0..REPLICAS {
-        if state.replicas[replica].session == epoch {
-            end_session(&mut state.replicas[replica]);
+    for replica in &mut state.replicas {
+        if replica.session == epoch {
+            end_session(replica);
         }
     }
     state.engines[engine] = Engine {

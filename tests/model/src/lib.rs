@@ -5,10 +5,6 @@
 //! check its preconditions again. Disabling a [`Rule`](rules::Rule) changes one condition.
 //!
 //! Non-goals: time, more than one block, liveness.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "arrays have a fixed size, and all indices are derived from them"
-)]
 
 pub(crate) mod canonical;
 pub(crate) mod catalogue;

@@ -1,5 +1,4 @@
 //! Command line of the model checker: `stor-model check`, `without RULE` and `table`. See `docs/dev/model.md`.
-#![expect(clippy::print_stdout, reason = "the command prints its results")]
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -1,11 +1,5 @@
 //! Checks that the committed tables match the model. The tests search all configurations again, reproduce all
 //! counterexamples, and check that every rule has a row and that disabling some rule violates each property.
-#![expect(
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "test code"
-)]
 
 use stor_model::check::search;
 use stor_model::checksums::{self, Shortcut};

@@ -37,7 +37,7 @@ fn old_write(value: u64, begun: u64, ended: u64, fenced_at: u64) -> Operation {
 fn assert_rejected(history: &[Operation], expected: &str) {
     let violation = check(history).unwrap_err();
     assert!(violation.message.contains(expected), "{violation:?}");
-    assert!(!violation.proof.is_empty());
+    assert_ne!(violation.proof.len(), 0);
 }
 
 #[test]

@@ -29,7 +29,6 @@ pub struct Minio {
 
 impl Minio {
     /// Starts a server. Records a skip and returns `None` if MinIO is not installed.
-    #[expect(clippy::panic, reason = "a server that does not start fails the test")]
     pub fn start() -> Option<Self> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         if !std::env::split_paths(&path).any(|directory| directory.join("minio").is_file()) {

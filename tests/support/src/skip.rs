@@ -1,11 +1,6 @@
 //! Reporting of tests that are skipped because the machine lacks a prerequisite. A skip names the missing
 //! prerequisite and is appended to the file named by `STOR_TESTS_SKIPPED`, if that is set. `tests/run` sets
 //! it and prints the file at the end.
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "skips are reported in the test output"
-)]
 
 use std::env;
 use std::fmt::Display;

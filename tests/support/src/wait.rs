@@ -81,7 +81,6 @@ pub fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T 
 }
 
 /// Like [`wait_for`], in a runtime. The `limit` also ends a poll that hangs.
-#[expect(clippy::panic, reason = "only tests call it")]
 pub async fn eventually<T>(
     limit: Duration,
     description: &str,

@@ -1,8 +1,6 @@
 //! LINSTOR's usual setup with the unmodified `linstor` command, from a new node and an empty disk to a restored
 //! snapshot. `storctl` must show the same after each step.
 
-#![expect(clippy::indexing_slicing, reason = "a missing JSON field reads as null")]
-
 use std::path::Path;
 use std::{env, fs};
 

@@ -1,7 +1,5 @@
 //! Tests that need drivers the host kernel may lack, and therefore run in virtual machines.
 
-#![expect(clippy::print_stdout, reason = "tests print their measurements")]
-
 mod device;
 mod device_io;
 mod filesystems;

@@ -28,7 +28,7 @@ fn wait_pool_check(cluster: &Cluster, node: &str, code: &str, text: &str) -> any
         wait::LONG,
         &format!("{code} with {text:?} about {object}"),
         || {
-            let checks = cluster.status()?.map(|status| status.checks).unwrap_or_default();
+            let checks = cluster.status()?.map_or_default(|status| status.checks);
             let about = |check: &&Check| check.objects.contains(&object);
             let found = checks
                 .iter()

@@ -1,8 +1,6 @@
 //! LINSTOR's REST API, as its clients use it. `python`, `command`, `proxmox_library` and `cinder` run real clients.
 //! `proxmox` and `csi` replay the requests of those two clients, and demand what their source code demands.
 
-#![expect(clippy::indexing_slicing, reason = "a missing JSON field reads as null")]
-
 mod access;
 mod api;
 mod cinder;

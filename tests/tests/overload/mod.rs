@@ -1,5 +1,4 @@
 //! Clients that want ten times more than a disk or a link can give, while nothing fails.
-#![expect(clippy::print_stdout, reason = "tests print their measurements")]
 
 mod load;
 

@@ -245,8 +245,8 @@ impl World {
             }
             self.model.contents.insert(key, content);
         }
-        let family = words.get(2).map(|name| self.family(name)).unwrap_or_default();
-        let id = family.first().map(|(_, id)| id.clone()).unwrap_or_default();
+        let family = words.get(2).map_or_default(|name| self.family(name));
+        let id = family.first().map_or_default(|(_, id)| id.clone());
         match words {
             ["volume", "delete", ..] => {
                 let deleted = if words.contains(&"--snapshots") {
@@ -277,7 +277,7 @@ impl World {
                 self.view.snapshots.retain(|one| one.id != id);
             }
             ["backup", "delete", name, ..] => {
-                let key = self.view.backup(name).map(key_of).unwrap_or_default();
+                let key = self.view.backup(name).map_or_default(key_of);
                 self.model.kept.remove(&key);
                 self.model.unlisted_backups.remove(*name);
                 self.view.backups.retain(|one| key_of(one) != key);

@@ -232,7 +232,7 @@ impl World {
     /// What an export needs to decrypt the content.
     pub(super) fn key_option(&self, content: &Content) -> String {
         let option = |_| format!(" --key-file {}", self.site.file(KEY).display());
-        content.cipher.as_ref().map(option).unwrap_or_default()
+        content.cipher.as_ref().map_or_default(option)
     }
 
     /// Reads a backup without the cluster, which thus learns nothing about damage, and cannot delay it.

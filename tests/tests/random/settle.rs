@@ -102,8 +102,7 @@ impl World {
             let checks = self
                 .site
                 .ask(Client::status)
-                .map(|status| status.checks)
-                .unwrap_or_default();
+                .map_or_default(|status| status.checks);
             ensure!(
                 start.elapsed() < wait::LONG,
                 "{invariant}: {reason}; the status has {checks:?}"

@@ -10,7 +10,7 @@ use super::{json, run_all, with_file};
 use crate::backups::{MIB, fill, refused};
 
 fn has_check(cluster: &Cluster, code: &str) -> anyhow::Result<bool> {
-    let checks = cluster.status()?.map(|status| status.checks).unwrap_or_default();
+    let checks = cluster.status()?.map_or_default(|status| status.checks);
     Ok(checks.iter().any(|check| check.code == code))
 }
 

@@ -81,7 +81,7 @@ impl<'a> Upgrade<'a> {
     pub(crate) fn wait_skew(&self, expected: &[&str]) -> anyhow::Result<()> {
         wait::that(wait::LONG, &format!("the status has {expected:?}"), || {
             let status = self.cluster.status()?;
-            let checks = status.map(|status| status.checks).unwrap_or_default();
+            let checks = status.map_or_default(|status| status.checks);
             let codes = checks.iter().map(|check| check.code.as_str());
             let codes: Vec<_> = codes
                 .filter(|code| code.ends_with("_SKEW") || code.ends_with("_OUTDATED"))

@@ -122,7 +122,7 @@ impl Output {
     /// Returns the results that were captured, in order.
     pub fn take_captured(&self) -> Vec<String> {
         let take = |capture: &Mutex<_>| std::mem::take(&mut *lock(capture));
-        self.capture.as_deref().map(take).unwrap_or_default()
+        self.capture.as_deref().map_or_default(take)
     }
 
     fn emit(&self, text: String) -> Result<(), Failure> {
@@ -157,7 +157,7 @@ impl Output {
         items.retain(|item| self.selection.matches(item));
         if !self.selection.sort_by.is_empty() {
             let objects = serde_json::to_value(&items).unwrap_or_default();
-            let objects = objects.as_array().map(Vec::as_slice).unwrap_or_default();
+            let objects = objects.as_array().map_or_default(Vec::as_slice);
             let order = sort::order(&self.selection.sort_by, objects, &table(&items))?;
             let mut unsorted: Vec<_> = items.drain(..).map(Some).collect();
             items.extend(

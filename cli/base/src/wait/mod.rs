@@ -134,7 +134,7 @@ impl ProgressDisplay {
     }
 
     fn update(&mut self, status: &str, percent: Option<f64>) {
-        let percent = percent.map(|p| format!(" {p:.0} %")).unwrap_or_default();
+        let percent = percent.map_or_default(|p| format!(" {p:.0} %"));
         if let Some(bar) = &self.bar {
             bar.set_message(format!("{}: {status}{percent}", self.operation));
         } else if self.plain && self.last != status && self.since.elapsed() > PROGRESS_DELAY {

@@ -273,7 +273,7 @@ mod tests {
         );
         daemon.signal(Signal::TERM);
         assert!(daemon.wait_for_exit(Duration::from_secs(20)).await);
-        assert!(process::all(layout.dir()).is_empty());
+        assert_eq!(process::all(layout.dir()).first(), None);
         daemon.remove_stale_pid_file();
         assert!(!layout.pid_file("s1").exists());
     }

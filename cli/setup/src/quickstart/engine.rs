@@ -155,7 +155,7 @@ mod tests {
         let info =
             b"30 1 7:3 / /mnt/db rw - ext4 /dev/loop3 rw\n31 1 7:33 / /mnt/x rw - ext4 /dev/loop33 rw\n";
         assert_eq!(mounts(info, "7:3"), ["mounted on /mnt/db"]);
-        assert!(mounts(info, "7:4").is_empty());
+        assert_eq!(mounts(info, "7:4").first(), None);
     }
 
     #[test]

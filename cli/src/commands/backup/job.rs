@@ -118,7 +118,7 @@ pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
                 job.state.word()
             )
         } else {
-            let next = recovery(job).map(|help| format!("; {help}")).unwrap_or_default();
+            let next = recovery(job).map_or_default(|help| format!("; {help}"));
             format!("{} cancelled{next}\n", render::operation(job))
         }
     })

@@ -45,12 +45,7 @@ pub(super) fn table(backups: &[Backup]) -> Table {
             known(size::format(backup.data_bytes)),
             known(size::format(backup.uploaded_bytes)),
             known(short_time(&backup.created)),
-            backup
-                .expires
-                .as_deref()
-                .map(short_time)
-                .unwrap_or_default()
-                .into(),
+            backup.expires.as_deref().map_or_default(short_time).into(),
             or_empty(backup.schedule.as_ref()).into(),
             or_empty(shows_cluster.then_some(&backup.cluster_id)).into(),
             Cell::new(
@@ -196,10 +191,7 @@ pub(super) fn describe_job(job: &BackupJob) -> String {
     fields
         .optional("Previous content", &previous_content(job).unwrap_or_default())
         .field("Created", short_time(&job.created))
-        .optional(
-            "Finished",
-            &job.finished.as_deref().map(short_time).unwrap_or_default(),
-        )
+        .optional("Finished", &job.finished.as_deref().map_or_default(short_time))
         .render()
 }
 

@@ -111,9 +111,9 @@ async fn in_place(context: &Context, source: &OneBackup, volume: &str) -> Result
     let job = job::interruptible(async |follower| follower.wait(context, job).await).await?;
     context.out.object(&job, |job| {
         let downloaded = size::format(job.downloaded_bytes);
-        let kept = render::previous_content(job)
-            .map(|snapshot| format!("snapshot {snapshot} keeps the previous content until you delete it\n"))
-            .unwrap_or_default();
+        let kept = render::previous_content(job).map_or_default(|snapshot| {
+            format!("snapshot {snapshot} keeps the previous content until you delete it\n")
+        });
         format!("backup {backup} restored into volume {volume}: {downloaded} downloaded\n{kept}")
     })
 }

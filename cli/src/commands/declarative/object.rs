@@ -142,7 +142,7 @@ pub(super) fn inherited(objects: &Objects, volume: &Object, name: &str) -> Value
         return class.get(name).clone();
     }
     let field = Kind::Class.settings().iter().find(|field| field.name == name);
-    field.map(Setting::default_value).unwrap_or_default()
+    field.map_or_default(Setting::default_value)
 }
 
 /// The properties under `stor/` that users set.

@@ -339,7 +339,7 @@ fn share_storage(pool: &Object, other: &Object) -> bool {
 fn possible_replicas(volume: &Object, tenant: Option<&Object>, result: &Objects) -> u64 {
     let allowed = [
         volume.texts("pool"),
-        tenant.map(|tenant| tenant.texts("pools")).unwrap_or_default(),
+        tenant.map_or_default(|tenant| tenant.texts("pools")),
     ];
     let mut domains: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for pool in all(result, Kind::Pool) {

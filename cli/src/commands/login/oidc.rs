@@ -168,7 +168,7 @@ fn describe(settings: &OidcSettings, has_secret: bool) -> String {
         group, role, tenant, ..
     } in &settings.mappings
     {
-        let tenant = tenant.as_ref().map(|name| format!(":{name}")).unwrap_or_default();
+        let tenant = tenant.as_ref().map_or_default(|name| format!(":{name}"));
         rows.push(("Mapping", format!("{group}={}{tenant}", role.word())));
     }
     let lines: Vec<_> = rows

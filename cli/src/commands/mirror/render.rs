@@ -98,10 +98,7 @@ pub(super) fn group_table(groups: &[MirrorGroup]) -> Table {
 }
 
 pub(super) fn describe(mirror: &Mirror) -> String {
-    let snapshot = |name: Option<&String>| {
-        name.map(|name| format!("{}@{name}", mirror.name))
-            .unwrap_or_default()
-    };
+    let snapshot = |name: Option<&String>| name.map_or_default(|name| format!("{}@{name}", mirror.name));
     let data = if has_own_data(mirror) {
         "Continued from"
     } else {
@@ -134,11 +131,7 @@ pub(super) fn describe(mirror: &Mirror) -> String {
 /// The line that a command prints for a mirror that it has changed.
 pub(super) fn outcome(mirror: &Mirror) -> String {
     let name = &mirror.name;
-    let data = |words: &str| {
-        applied(mirror)
-            .map(|data| format!("{words} {data}"))
-            .unwrap_or_default()
-    };
+    let data = |words: &str| applied(mirror).map_or_default(|data| format!("{words} {data}"));
     let mut line = match mirror.state {
         MirrorState::Primary => format!("the primary{}", data("; it continues from the data of")),
         MirrorState::Standby => format!("a standby{}", data(" with the data of")),

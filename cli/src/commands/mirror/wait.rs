@@ -129,7 +129,7 @@ fn job_of<'a>(mirror: &Mirror, jobs: &'a [BackupJob]) -> Option<&'a BackupJob> {
 fn status(mirror: &Mirror, jobs: &[BackupJob]) -> String {
     let of_job = job_of(mirror, jobs).and_then(|job| job.reason.as_ref());
     let reason = mirror.reason.as_ref().or(of_job).or(mirror.conflict.as_ref());
-    let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+    let reason = reason.map_or_default(|reason| format!(": {reason}"));
     format!("{} is {}{reason}", mirror.name, mirror.state.word())
 }
 

@@ -369,7 +369,7 @@ fn describe(node: &Node, now: jiff::Timestamp) -> String {
         .optional("Version", node.version.as_deref().unwrap_or_default())
         .optional(
             "Last seen",
-            &node.last_seen.as_deref().map(|t| ago(t, now)).unwrap_or_default(),
+            &node.last_seen.as_deref().map_or_default(|t| ago(t, now)),
         )
         .optional(
             "Properties",

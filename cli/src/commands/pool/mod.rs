@@ -415,7 +415,7 @@ fn table(pools: &[Pool]) -> Table {
             state(pool.state),
             reported(pool, pool.capacity_bytes).into(),
             reported(pool, pool.free_bytes).into(),
-            pool.full_in_seconds.map(rounded).unwrap_or_default().into(),
+            pool.full_in_seconds.map_or_default(rounded).into(),
             size::format(pool.promised_bytes).into(),
             pool.replicas.to_string().into(),
             pool.snapshots.clone().into(),
@@ -478,8 +478,7 @@ fn describe(pool: &Pool) -> String {
             &pool
                 .last_checksum_error
                 .as_deref()
-                .map(crate::duration::short_time)
-                .unwrap_or_default(),
+                .map_or_default(crate::duration::short_time),
         )
         .field("Kind", pool.kind.as_str())
         .field(
@@ -495,7 +494,7 @@ fn describe(pool: &Pool) -> String {
         .optional("Created from", &first_disks)
         .field("Capacity", reported(pool, pool.capacity_bytes))
         .field("Free", reported(pool, pool.free_bytes))
-        .optional("Full in", &pool.full_in_seconds.map(rounded).unwrap_or_default())
+        .optional("Full in", &pool.full_in_seconds.map_or_default(rounded))
         .optional("Metadata", &metadata(pool))
         .field("Provisioned", provisioned)
         .optional("Snapshots", snapshots)

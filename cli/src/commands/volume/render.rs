@@ -169,7 +169,7 @@ pub(super) fn describe(volume: &Volume) -> String {
         )
         .optional(
             "Growing to",
-            &volume.growing_to_bytes.map(size::format).unwrap_or_default(),
+            &volume.growing_to_bytes.map_or_default(size::format),
         )
         .field("Sector size", volume.sector_size.to_string())
         .field("Checksums", volume.checksums.to_string())
@@ -192,11 +192,7 @@ pub(super) fn describe(volume: &Volume) -> String {
         .optional("Former names", &volume.former_names.join(" "))
         .optional(
             "Locality",
-            &volume
-                .locality
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
+            &volume.locality.as_ref().map_or_default(ToString::to_string),
         )
         .optional("Properties", &properties(volume))
         .field("Min in sync", volume.min_in_sync.to_string())
@@ -343,8 +339,7 @@ pub(crate) fn replica_table(replicas: &[Replica], with_volume: bool) -> Table {
             .map(|percent| {
                 let left = replica
                     .resync_left_bytes
-                    .map(|b| format!(", {} left", size::format(b)))
-                    .unwrap_or_default();
+                    .map_or_default(|b| format!(", {} left", size::format(b)));
                 format!("{percent:.0} %{left}")
             });
         let volume = if with_volume {

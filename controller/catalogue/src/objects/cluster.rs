@@ -58,7 +58,7 @@ pub fn rebalance(conn: &mut SqliteConnection) -> Loading<'_, Option<u32>> {
 impl Apply<'_> {
     pub(crate) async fn cluster(&mut self) -> ApplyResult<Object> {
         let id = cluster_id(self.conn).await?;
-        let id = id.map(|id| id.to_string()).unwrap_or_default();
+        let id = id.map_or_default(|id| id.to_string());
         Ok(Object::new(Kind::Cluster, id))
     }
 

@@ -115,10 +115,7 @@ async fn annotation_write_is_a_compare_and_set() {
     assert!(!format!("{log:?}").contains("private"));
     assert!(is_conflict(c.run(set(Volume, "v1", "z", first.revision)).await));
     assert_eq!(c.run(delete(Volume, "v1")).await, Ok(Outcome::Changed));
-    assert!(matches!(
-        c.run(delete(Volume, "v1")).await,
-        Err(Rejected::NotFound { .. })
-    ));
+    std::assert_matches!(c.run(delete(Volume, "v1")).await, Err(Rejected::NotFound { .. }));
 }
 
 #[tokio::test]
@@ -131,10 +128,10 @@ async fn annotation_belongs_to_the_owner_of_the_volume() {
     }
     // Not even an equal value reveals anything.
     assert!(is_taken(run_as(&mut c, b, set(Volume, "v1", "x", 0)).await));
-    assert!(matches!(
+    std::assert_matches!(
         run_as(&mut c, b, delete(Volume, "v1")).await,
         Err(Rejected::NotFound { .. })
-    ));
+    );
     let revision = get(&mut c, Volume, "v1").await.unwrap().revision;
     run_as(&mut c, None, set(Volume, "v1", "y", revision))
         .await
@@ -151,7 +148,7 @@ async fn annotation_belongs_to_the_owner_of_the_volume() {
         assert!(is_taken(run_as(&mut c, a, action).await));
     }
     let guessed = run_as(&mut c, b, set(Volume, "v1", "y", 999)).await;
-    assert!(matches!(guessed, Err(Rejected::Revision { current: 0, .. })));
+    std::assert_matches!(guessed, Err(Rejected::Revision { current: 0, .. }));
     assert_eq!(
         run_as(&mut c, b, set(Volume, "v1", "y", 0)).await,
         Ok(Outcome::Created)
@@ -195,15 +192,15 @@ async fn annotation_of_a_shared_object_is_read_only_for_tenants() {
         (Pool, "sp01@s1"),
         (Cluster, "x"),
     ] {
-        assert!(matches!(
+        std::assert_matches!(
             run_as(&mut c, Some("a"), set(kind, name, "", 0)).await,
             Err(Rejected::Exists { .. })
-        ));
+        );
         run_as(&mut c, None, set(kind, name, "", 0)).await.unwrap();
-        assert!(matches!(
+        std::assert_matches!(
             run_as(&mut c, Some("a"), delete(kind, name)).await,
             Err(Rejected::NotFound { .. })
-        ));
+        );
     }
     assert_eq!(visible(&mut c, "a").await, ["class/c", "node/k1", "pool/sp01@s1"]);
     assert_eq!(visible(&mut c, "b").await, ["class/c", "pool/sp01@s1"]);
@@ -220,10 +217,10 @@ async fn annotation_size_limits_a_tenant_and_a_page() {
         sqlx::query(fill).bind(name).execute(&mut c.conn).await.unwrap();
     }
     let larger = run_as(&mut c, a, set(Volume, "v4", &format!("{large}x"), 0)).await;
-    assert!(matches!(larger, Err(Rejected::Quota { .. })));
+    std::assert_matches!(larger, Err(Rejected::Quota { .. }));
     run_as(&mut c, a, set(Volume, "v4", &large, 0)).await.unwrap();
     let full = run_as(&mut c, a, set(Volume, "v5", "", 0)).await;
-    assert!(matches!(full, Err(Rejected::Quota { .. })));
+    std::assert_matches!(full, Err(Rejected::Quota { .. }));
     run_as(&mut c, Some("b"), set(Volume, "v6", "", 0)).await.unwrap();
     run_as(&mut c, a, set(Volume, "v1", "small", 1)).await.unwrap();
     run_as(&mut c, a, set(Volume, "v5", "", 0)).await.unwrap();

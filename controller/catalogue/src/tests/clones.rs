@@ -95,10 +95,7 @@ async fn clone_request_is_idempotent_at_every_step() {
     let mut c = attached().await;
     assert_eq!(c.run(clone(1, 3, None)).await, Ok(Outcome::Created));
     assert_retry_is_noop(&mut c).await;
-    assert!(matches!(
-        c.run(clone(3, 3, Some(1))).await,
-        Err(Rejected::Exists { .. })
-    ));
+    std::assert_matches!(c.run(clone(3, 3, Some(1))).await, Err(Rejected::Exists { .. }));
     ready(&mut c, 1).await;
     assert_retry_is_noop(&mut c).await;
     let pending = load_snapshot(&mut c, 1).await.unwrap();
@@ -123,10 +120,7 @@ async fn clone_request_is_idempotent_at_every_step() {
     assert_retry_is_noop(&mut c).await;
     // An existing volume of that name that is not a clone of v1 is a conflict.
     c.run(Action::CreateVolume(volume(4))).await.unwrap();
-    assert!(matches!(
-        c.run(clone(5, 4, None)).await,
-        Err(Rejected::Exists { .. })
-    ));
+    std::assert_matches!(c.run(clone(5, 4, None)).await, Err(Rejected::Exists { .. }));
 }
 
 #[tokio::test]
@@ -151,7 +145,7 @@ async fn failed_clone_records_its_reason_and_can_be_retried() {
         (failed.phase, failed.reason.as_str()),
         (SnapshotPhase::Failed, "no room")
     );
-    assert!(matches!(c.run(restore(1, 3)).await, Err(Rejected::State { .. })));
+    std::assert_matches!(c.run(restore(1, 3)).await, Err(Rejected::State { .. }));
     assert_eq!(
         c.run(clone(2, 3, None)).await,
         Ok(Outcome::Created),

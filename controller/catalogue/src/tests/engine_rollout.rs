@@ -34,16 +34,16 @@ async fn repeated_request_joins_the_rollout_and_another_is_rejected() {
         c.run(Action::UpgradeEngines(new(""))).await,
         Ok(Outcome::Unchanged)
     );
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::UpgradeEngines(new("on k1"))).await,
         Err(Rejected::State { .. })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         c.run(Action::RollBackEngines(new(""))).await,
         Err(Rejected::State { .. })
-    ));
+    );
     let finish = advance(&mut c, RolloutStep::Finish).await;
-    assert!(matches!(c.run(finish).await, Err(Rejected::State { .. })));
+    std::assert_matches!(c.run(finish).await, Err(Rejected::State { .. }));
     assert_eq!(
         c.run(Action::RollBackEngines(new(""))).await,
         Ok(Outcome::Created)
@@ -61,7 +61,7 @@ async fn abort_rolls_back_every_started_change_and_no_other() {
     assert_eq!(c.desired("k1").await, c.index);
     let (logged, _) = changes::since(&mut c.conn, position).await.unwrap().unwrap();
     assert!(logged.contains(&id(1)));
-    assert!(matches!(c.run(start).await, Err(Rejected::Revision { .. })));
+    std::assert_matches!(c.run(start).await, Err(Rejected::Revision { .. }));
     advance(&mut c, RolloutStep::Record(vec![(0, ChangeEnd::Done(2))])).await;
     let abort = Action::AbortEngineUpgrade(AbortEngineUpgrade {
         expect: None,
@@ -75,8 +75,8 @@ async fn abort_rolls_back_every_started_change_and_no_other() {
     let left = changes(&mut c.conn).await.unwrap();
     let left: Vec<_> = left.iter().map(|one| (one.node.as_str(), one.state)).collect();
     assert_eq!(left, [("k1", ChangeState::Pending), ("s1", ChangeState::Pending)]);
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::UpgradeEngines(new(""))).await,
         Err(Rejected::State { .. })
-    ));
+    );
 }

@@ -118,10 +118,10 @@ async fn deleting_a_node_removes_its_identity_and_join_tokens() {
     .await
     .unwrap();
     assert_eq!(key_of(&mut c, "node", "k1").await, None);
-    assert!(matches!(
+    std::assert_matches!(
         c.run(join("t2", "node", "k1", "k")).await,
         Err(Rejected::NotFound { .. })
-    ));
+    );
 }
 
 /// Returns a key id in the format that the catalogue stores.
@@ -212,28 +212,19 @@ async fn ca_rotation_trusts_both_cas_until_it_is_finished() {
     assert_eq!(c.run(rotate("B", "A")).await, Ok(Outcome::Changed));
     assert_eq!(c.run(rotate("B", "A")).await, Ok(Outcome::Unchanged));
     assert_eq!(trusted_cas(&mut c).await, ["B (B by A)", "A"]);
-    assert!(matches!(
-        c.run(rotate("C", "B")).await,
-        Err(Rejected::State { .. })
-    ));
+    std::assert_matches!(c.run(rotate("C", "B")).await, Err(Rejected::State { .. }));
     c.run(token("t3", "node", "k1")).await.unwrap();
     c.run(join("t3", "node", "k1", &key(3))).await.unwrap();
     assert_eq!(revoked(&mut c).await, [key(1), key(2)]);
 
-    assert!(matches!(
-        c.run(drop_all_but("A")).await,
-        Err(Rejected::State { .. })
-    ));
+    std::assert_matches!(c.run(drop_all_but("A")).await, Err(Rejected::State { .. }));
     assert_eq!(c.run(drop_all_but("B")).await, Ok(Outcome::Changed));
     assert_eq!(c.run(drop_all_but("B")).await, Ok(Outcome::Unchanged));
     assert_eq!(trusted_cas(&mut c).await, ["B"]);
     // Key 1 was certified only by CA A, so its revocation is dropped together with A.
     assert_eq!(revoked(&mut c).await, [key(2)]);
     // A stale leader proposes a rotation that starts from the dropped CA.
-    assert!(matches!(
-        c.run(rotate("C", "A")).await,
-        Err(Rejected::State { .. })
-    ));
+    std::assert_matches!(c.run(rotate("C", "A")).await, Err(Rejected::State { .. }));
     assert_eq!(c.run(rotate("C", "B")).await, Ok(Outcome::Changed));
 }
 
@@ -261,10 +252,10 @@ async fn only_the_most_recently_prepared_ca_can_be_activated() {
     c.run(Action::RotateCa(rotation("C", "A"))).await.unwrap();
     assert_eq!(trusted_cas(&mut c).await, ["C (C by A)", "A"]);
     assert_eq!(ca::next(&mut c.conn).await.unwrap(), None);
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::PrepareCa(rotation("D", "C"))).await,
         Err(Rejected::State { .. })
-    ));
+    );
     let stays = "C".to_owned();
     c.run(Action::DropPreviousCa { current: stays }).await.unwrap();
     // A CA is still recognized as a previous CA after further rotations.
@@ -313,10 +304,10 @@ async fn tenant_key_limit_does_not_evict_other_revoked_keys() {
     c.run(join("a", "node", "ka", &key(4))).await.unwrap();
     let rejected = c.run(join("a", "node", "ka", &key(5))).await.unwrap_err();
     assert!(rejected.to_string().contains("rotate-authority"), "{rejected}");
-    assert!(matches!(
+    std::assert_matches!(
         c.run(join("a", "node", "kb", &key(5))).await,
         Err(Rejected::State { .. })
-    ));
+    );
     assert!(
         revoked(&mut c).await.contains(&key(1)),
         "the revoked key of the cluster's own node was evicted"
@@ -332,8 +323,8 @@ async fn tenant_key_limit_does_not_evict_other_revoked_keys() {
     .unwrap();
     let now = revoked(&mut c).await;
     assert!(now.contains(&key(3)) && now.contains(&key(4)));
-    assert!(matches!(
+    std::assert_matches!(
         c.run(join("a", "node", "ka", &key(5))).await,
         Err(Rejected::State { .. })
-    ));
+    );
 }

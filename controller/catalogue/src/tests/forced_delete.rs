@@ -56,10 +56,7 @@ async fn forced_deletion_frees_the_volume_name_immediately() {
         c.desired("s1").await > before.0 && c.desired("s2").await > before.1,
         "the desired state of both nodes changes"
     );
-    assert!(matches!(
-        c.run(forced(1, 0)).await,
-        Err(Rejected::NotFound { .. })
-    ));
+    std::assert_matches!(c.run(forced(1, 0)).await, Err(Rejected::NotFound { .. }));
     let same_name = NewVolume {
         id: id(2),
         ..volume(1)
@@ -116,13 +113,13 @@ async fn forced_deletion_completes_a_pending_deletion() {
 async fn forced_deletion_fences_only_the_expected_epoch() {
     let mut c = with_volume().await;
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
-    assert!(matches!(
+    std::assert_matches!(
         c.run(forced(1, 0)).await,
         Err(Rejected::View {
             rejection: Rejection::ViewChanged { .. },
             ..
         })
-    ));
+    );
     let before = c.desired("k1").await;
     assert_eq!(c.run(forced(1, 1)).await, Ok(Outcome::Changed));
     assert!(
@@ -162,7 +159,7 @@ async fn tombstones_are_abandoned_with_their_node_or_pool() {
         "node s2 is in use: it has 1 pool"
     );
     assert_eq!(c.run(node(true)).await, Ok(Outcome::Changed));
-    assert!(list_tombstones(&mut c).await.is_empty());
+    assert_eq!(list_tombstones(&mut c).await.first(), None);
     assert!(
         pool::pools(&mut c.conn).await.unwrap().is_empty(),
         "the node's pools were deleted with it"

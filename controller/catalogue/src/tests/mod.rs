@@ -240,7 +240,7 @@ async fn replaying_the_log_produces_the_same_database() {
     .await
     .unwrap();
     c.run(replica_removed("s1", 4, 0)).await.unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::DeleteVolume(DeleteVolume {
             name: "v3".into(),
             expect: None,
@@ -249,7 +249,7 @@ async fn replaying_the_log_produces_the_same_database() {
         }))
         .await,
         Err(Rejected::InUse { .. })
-    ));
+    );
 
     c.run(Action::PoolsObserved(PoolsObserved {
         node: "s1".into(),

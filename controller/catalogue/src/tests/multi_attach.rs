@@ -112,13 +112,13 @@ async fn secondary_is_removed_when_its_node_confirms_the_detach() {
         milestone: Milestone(0),
     };
     let other = c.run(change(1, detach(number + 1), "s1")).await.unwrap_err();
-    assert!(matches!(
+    std::assert_matches!(
         other,
         Rejected::View {
             rejection: Rejection::NotOwner { .. },
             ..
         }
-    ));
+    );
     row(c.run(change(1, detach(number), "s1")).await);
     let volume = c.volume("v1").await;
     assert!(!volume.secondaries.contains_key("s1") && volume.secondaries.contains_key("s2"));
@@ -194,13 +194,13 @@ async fn failed_primary_is_fenced_and_can_return_as_secondary() {
         owner: "k1".into(),
         expect: Epoch(1),
     };
-    assert!(matches!(
+    std::assert_matches!(
         c.run(change(1, late, "k1")).await,
         Err(Rejected::View {
             rejection: Rejection::NotOwner { .. },
             ..
         })
-    ));
+    );
     // The engine on k1 may keep running until the engine on s2 serves the volume.
     let early = c.run(Action::Attach(shared("k1", 2))).await.unwrap_err();
     assert!(early.to_string().contains("is being detached"), "{early}");
@@ -367,12 +367,13 @@ async fn attached_node_and_volume_cannot_be_deleted() {
         allocated: Vec::new(),
     };
     c.run(delete(Some(forced))).await.unwrap();
-    assert!(
+    assert_eq!(
         unfinished::unfinished(&mut c.conn)
             .await
             .unwrap()
             .secondary_pending
-            .is_empty()
+            .first(),
+        None
     );
     let remaining: i64 = sqlx::query_scalar("SELECT COUNT(*) FROM guests")
         .fetch_one(&mut c.conn)

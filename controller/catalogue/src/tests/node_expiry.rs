@@ -66,17 +66,17 @@ async fn only_an_unused_offline_node_that_can_rejoin_expires() {
     let mut c = with_tenant().await;
     let outdated = visit(&mut c, "w1", true).await;
     let expire = visit(&mut c, "w1", true).await;
-    assert!(matches!(c.run(outdated).await, Err(Rejected::State { .. })));
+    std::assert_matches!(c.run(outdated).await, Err(Rejected::State { .. }));
     assert_eq!(c.run(expire).await, Ok(Outcome::Changed));
     assert_eq!(node::node(&mut c.conn, "w1").await.unwrap(), None);
     assert!(ca::is_revoked(&mut c.conn, "w1").await.unwrap());
 
     let cannot_rejoin = visit(&mut c, "w2", false).await;
-    assert!(matches!(c.run(cannot_rejoin).await, Err(Rejected::State { .. })));
+    std::assert_matches!(c.run(cannot_rejoin).await, Err(Rejected::State { .. }));
 
     let in_use = visit(&mut c, "w3", true).await;
     c.conn.execute("UPDATE volumes SET owner = 'w3'").await.unwrap();
-    assert!(matches!(c.run(in_use).await, Err(Rejected::InUse { .. })));
+    std::assert_matches!(c.run(in_use).await, Err(Rejected::InUse { .. }));
 }
 
 #[tokio::test]

@@ -59,10 +59,10 @@ async fn pool_repair_is_recorded_once_for_existing_pool() {
 async fn create_is_idempotent_and_conflicts_name_the_difference() {
     let mut c = cluster().await;
     assert_eq!(c.run(node("s1", NodeKind::Storage)).await, Ok(Outcome::Unchanged));
-    assert!(matches!(
+    std::assert_matches!(
         c.run(node("s1", NodeKind::Diskless)).await,
         Err(Rejected::Exists { .. })
-    ));
+    );
     assert_eq!(
         c.run(Action::CreatePool(pool_spec("s1"))).await,
         Ok(Outcome::Unchanged)
@@ -108,10 +108,10 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
     assert_eq!(allowed, Ok(Outcome::Created));
     let diskless = c.run(Action::CreatePool(pool_spec("k1"))).await.unwrap_err();
     assert_eq!(diskless.to_string(), "node k1 is diskless and cannot have pools");
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::CreatePool(pool_spec("s9"))).await,
         Err(Rejected::NotFound { .. })
-    ));
+    );
 
     assert_eq!(c.run(Action::CreateVolume(volume(1))).await, Ok(Outcome::Created));
     // A retried request is planned again and therefore has a different id.
@@ -162,23 +162,23 @@ async fn stale_placement_is_rejected() {
     let mut c = cluster().await;
     let mut changed = volume(1);
     changed.placements[1].pool_revision = 3;
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::CreateVolume(changed)).await,
         Err(Rejected::PlacementStale { .. })
-    ));
+    );
     let mut full = volume(1);
     full.placements[1].provision_limit = 10 * GIB - 1;
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::CreateVolume(full)).await,
         Err(Rejected::PlacementStale { .. })
-    ));
+    );
     // The placement is empty because it was skipped while a volume of the same name was being deleted.
     let mut without = volume(1);
     without.placements.clear();
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::CreateVolume(without)).await,
         Err(Rejected::PlacementStale { .. })
-    ));
+    );
     // Two concurrently planned volumes count against the same provisioning limit.
     let tight = |n| {
         let mut new = volume(n);
@@ -206,14 +206,14 @@ async fn change_with_wrong_expected_revision_is_rejected() {
             address: None,
         })
     };
-    assert!(matches!(
+    std::assert_matches!(
         c.run(set(Some(9))).await,
         Err(Rejected::Revision {
             expected: 9,
             current: 1,
             ..
         })
-    ));
+    );
     assert_eq!(c.run(set(Some(1))).await, Ok(Outcome::Changed));
     assert_eq!(c.run(set(None)).await, Ok(Outcome::Unchanged));
     let node = node::node(&mut c.conn, "s1").await.unwrap().unwrap();
@@ -280,14 +280,14 @@ async fn objects_in_use_cannot_be_deleted() {
 
     assert_eq!(c.run(delete()).await, Ok(Outcome::Changed));
     assert_eq!(c.run(delete()).await, Ok(Outcome::Unchanged));
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::CreateVolume(volume(1))).await,
         Err(Rejected::State { .. })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         c.run(Action::Attach(attach(1, "s1", 1))).await,
         Err(Rejected::State { .. })
-    ));
+    );
     assert_eq!(
         c.run(replica_removed("s2", 1, 0)).await,
         Ok(Outcome::Unchanged),

@@ -57,10 +57,7 @@ async fn cordon_rejects_earlier_placements_but_not_a_resize() {
         assert_eq!(c.run(cordon(node, true)).await, Ok(Outcome::Changed));
     }
     assert_eq!(c.run(cordon("s3", true)).await, Ok(Outcome::Unchanged));
-    assert!(matches!(
-        c.run(cordon("k1", true)).await,
-        Err(Rejected::State { .. })
-    ));
+    std::assert_matches!(c.run(cordon("k1", true)).await, Err(Rejected::State { .. }));
     for action in [place_on_s3(revision, None), Action::CreateVolume(volume(2))] {
         let rejected = c.run(action).await.unwrap_err();
         assert!(
@@ -126,10 +123,10 @@ async fn volume_keeps_its_rules_until_the_changed_class_is_applied() {
             class: "gold".into(),
         })
     };
-    assert!(matches!(
+    std::assert_matches!(
         c.run(change_class(gold(2, None))).await,
         Err(Rejected::NotFound { .. })
-    ));
+    );
     c.run(Action::CreateClass(gold(2, None))).await.unwrap();
     c.run(apply()).await.unwrap();
     assert_eq!(c.run(change_class(gold(2, None))).await, Ok(Outcome::Unchanged));
@@ -149,7 +146,7 @@ async fn volume_keeps_its_rules_until_the_changed_class_is_applied() {
     });
     let logged = serde_json::to_string(&stale).unwrap();
     assert_eq!(serde_json::from_str::<Action>(&logged).unwrap(), stale);
-    assert!(matches!(c.run(stale).await, Err(Rejected::Revision { .. })));
+    std::assert_matches!(c.run(stale).await, Err(Rejected::Revision { .. }));
     assert_eq!(c.run(apply()).await, Ok(Outcome::Changed));
     assert_eq!(c.volume("v1").await.pinned_class, None);
     assert_eq!(c.run(apply()).await, Ok(Outcome::Unchanged));

@@ -73,7 +73,7 @@ fn extend(name: &str, path: &str) -> Action {
 async fn path_of_an_identified_pool_is_free_for_another_disk() {
     let mut c = with_thin_pool().await;
     let second = || Action::CreatePool(thin_spec("second", "/dev/sdb"));
-    assert!(matches!(c.run(second()).await, Err(Rejected::Exists { .. })));
+    std::assert_matches!(c.run(second()).await, Err(Rejected::Exists { .. }));
     let revision = thin(&mut c).await.revision;
     assert_eq!(c.run(identify(revision)).await, Ok(Outcome::Changed));
     assert_eq!(c.run(second()).await, Ok(Outcome::Created));

@@ -64,14 +64,11 @@ async fn lost_replica_can_be_rebuilt_in_its_replaced_pool() {
             replaces: Some(ReplicaId(0)),
         })
     };
-    assert!(matches!(
-        c.run(rebuild(4)).await,
-        Err(Rejected::PlacementStale { .. })
-    ));
-    assert!(matches!(
+    std::assert_matches!(c.run(rebuild(4)).await, Err(Rejected::PlacementStale { .. }));
+    std::assert_matches!(
         c.run(replace("s1", 3, false)).await,
         Err(Rejected::Revision { .. })
-    ));
+    );
     assert_eq!(c.run(replace("s1", 4, false)).await, Ok(Outcome::Changed));
     let revision = c.index;
     let lost = lost_replicas(&mut c.conn).await.unwrap();
@@ -93,10 +90,7 @@ async fn replacing_pool_with_last_good_replica_requires_force() {
     let mut c = with_volume().await;
     c.run(ready("s2")).await.unwrap();
     c.run(failure("s2", true)).await.unwrap();
-    assert!(matches!(
-        c.run(replace("s1", 4, false)).await,
-        Err(Rejected::InUse { .. })
-    ));
+    std::assert_matches!(c.run(replace("s1", 4, false)).await, Err(Rejected::InUse { .. }));
 
     let mut c = attached().await;
     let remove = Change::Remove {
@@ -105,10 +99,7 @@ async fn replacing_pool_with_last_good_replica_requires_force() {
         milestone: Milestone(0),
     };
     c.run(change_of(1, remove)).await.unwrap();
-    assert!(matches!(
-        c.run(replace("s1", 4, false)).await,
-        Err(Rejected::InUse { .. })
-    ));
+    std::assert_matches!(c.run(replace("s1", 4, false)).await, Err(Rejected::InUse { .. }));
     assert_eq!(c.run(replace("s1", 4, true)).await, Ok(Outcome::Changed));
     let members: Vec<_> = c.volume("v1").await.row.in_sync().collect();
     assert_eq!(members, [ReplicaId(0)], "the stale replica is not promoted");

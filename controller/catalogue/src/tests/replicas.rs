@@ -244,18 +244,15 @@ async fn replica_move_is_idempotent_and_can_be_cancelled() {
     row(c.run(Action::Attach(attach(1, "k1", 0))).await);
     row(c.run(request_removal(0)).await);
     assert_eq!(c.run(request_removal(0)).await, Ok(Outcome::Unchanged));
-    assert!(matches!(
-        c.run(request_removal(7)).await,
-        Err(Rejected::View { .. })
-    ));
+    std::assert_matches!(c.run(request_removal(7)).await, Err(Rejected::View { .. }));
     let too_few = c.run(request_removal(1)).await;
-    assert!(matches!(
+    std::assert_matches!(
         too_few,
         Err(Rejected::View {
             rejection: Rejection::TooFewInSync { left: 0, min: 1 },
             ..
         })
-    ));
+    );
 }
 
 /// Returns a catalogue with v1 attached, three replicas in sync and a minimum of 2.
@@ -335,14 +332,14 @@ async fn replica_of_detached_volume_is_removed_immediately() {
 #[tokio::test]
 async fn stale_pool_revision_or_unknown_replaced_replica_is_rejected() {
     let (mut c, revision) = with_third_node().await;
-    assert!(matches!(
+    std::assert_matches!(
         c.run(place_on_s3(revision - 1, None)).await,
         Err(Rejected::PlacementStale { .. })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         c.run(place_on_s3(revision, Some(9))).await,
         Err(Rejected::View { .. })
-    ));
+    );
 }
 
 #[tokio::test]
@@ -396,10 +393,10 @@ async fn replicas_grow_before_the_volume_does() {
         matches!(c.run(resize(5 * GIB)).await, Err(Rejected::View { .. })),
         "shrinking must be rejected"
     );
-    assert!(matches!(
+    std::assert_matches!(
         c.run(resize(200 * GIB)).await,
         Err(Rejected::PlacementStale { .. })
-    ));
+    );
     let before = c.desired("s1").await;
     assert_eq!(c.run(resize(20 * GIB)).await, Ok(Outcome::Changed));
     assert_eq!(c.run(resize(20 * GIB)).await, Ok(Outcome::Unchanged));
@@ -424,10 +421,7 @@ async fn replicas_grow_before_the_volume_does() {
         config: ConfigSeq(view.config.0 + 1),
         ..view
     };
-    assert!(matches!(
-        c.run(grow(other_view)).await,
-        Err(Rejected::View { .. })
-    ));
+    std::assert_matches!(c.run(grow(other_view)).await, Err(Rejected::View { .. }));
     row(c.run(grow(view)).await);
     let grown = c.volume("v1").await;
     assert_eq!((grown.row.size, grown.grow_to), (20 * GIB, None));

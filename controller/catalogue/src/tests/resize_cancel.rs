@@ -45,20 +45,20 @@ async fn late_grow_command_does_not_complete_cancelled_resize() {
 async fn smaller_resize_target_requires_cancelling_first() {
     let mut c = with_volume().await;
     c.run(resize(40)).await.unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         c.run(resize(10)).await,
         Err(Rejected::View {
             rejection: Rejection::CannotShrink { .. },
             ..
         })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         c.run(resize(20)).await,
         Err(Rejected::View {
             rejection: Rejection::CannotShrink { .. },
             ..
         })
-    ));
+    );
     c.run(cancel()).await.unwrap();
     assert_eq!(c.run(resize(20)).await, Ok(Outcome::Changed));
     assert_eq!(c.run(grown(40)).await, Ok(Outcome::Unchanged));

@@ -36,12 +36,15 @@ async fn volume_is_restored_from_a_snapshot() {
         (sources.len(), sources[0].snapshot, sources[0].replica),
         (1, id, ReplicaId(0))
     );
-    assert!(snapshot::sources_on(&mut c.conn, "s2").await.unwrap().is_empty());
+    assert_eq!(
+        snapshot::sources_on(&mut c.conn, "s2").await.unwrap().first(),
+        None
+    );
     let remove = Action::DeleteSnapshot(DeleteSnapshot {
         snapshot: id,
         expect: None,
     });
-    assert!(matches!(c.run(remove.clone()).await, Err(Rejected::InUse { .. })));
+    std::assert_matches!(c.run(remove.clone()).await, Err(Rejected::InUse { .. }));
     // The volume does not wait for the second replica, which is resynced in full from the first.
     c.run(observed("s1", 3, 0)).await.unwrap();
     let restored = c.volume("v3").await;
@@ -104,14 +107,8 @@ async fn restored_volume_may_be_larger_but_not_smaller() {
     assert_eq!(c.run(restore(3, 20 * GIB)).await, Ok(Outcome::Created));
     assert_eq!(c.volume("v3").await.row.size, 20 * GIB);
     assert_eq!(c.run(restore(3, 20 * GIB)).await, Ok(Outcome::Unchanged));
-    assert!(matches!(
-        c.run(restore(3, 10 * GIB)).await,
-        Err(Rejected::Exists { .. })
-    ));
-    assert!(matches!(
-        c.run(restore(4, GIB)).await,
-        Err(Rejected::PlacementStale { .. })
-    ));
+    std::assert_matches!(c.run(restore(3, 10 * GIB)).await, Err(Rejected::Exists { .. }));
+    std::assert_matches!(c.run(restore(4, GIB)).await, Err(Rejected::PlacementStale { .. }));
 }
 
 #[tokio::test]
@@ -151,10 +148,7 @@ async fn remote_restore_keeps_snapshot_replica_until_replica_is_created() {
         replica: ReplicaId(2),
     });
     for n in [3, 4] {
-        assert!(matches!(
-            c.run(drop_copy.clone()).await,
-            Err(Rejected::InUse { .. })
-        ));
+        std::assert_matches!(c.run(drop_copy.clone()).await, Err(Rejected::InUse { .. }));
         c.run(observed("s3", n, 0)).await.unwrap();
     }
     assert_eq!(c.run(drop_copy).await, Ok(Outcome::Changed));
@@ -192,10 +186,7 @@ async fn restore_can_be_retried_only_until_volume_is_available() {
     c.run(first).await.unwrap();
     let created = c.index;
     assert_eq!(c.run(retry(created)).await, Ok(Outcome::Changed));
-    assert!(matches!(
-        c.run(retry(created)).await,
-        Err(Rejected::Revision { .. })
-    ));
+    std::assert_matches!(c.run(retry(created)).await, Err(Rejected::Revision { .. }));
     let placed = c.volume("v3").await;
     assert_eq!(placed.row.in_sync().collect::<Vec<_>>(), [ReplicaId(3)]);
     assert_eq!(placed.locations[&ReplicaId(2)].replaces, Some(ReplicaId(3)));
@@ -203,5 +194,5 @@ async fn restore_can_be_retried_only_until_volume_is_available() {
 
     c.run(observed("s2", 3, 3)).await.unwrap();
     let usable = c.volume("v3").await.row.revision;
-    assert!(matches!(c.run(retry(usable)).await, Err(Rejected::State { .. })));
+    std::assert_matches!(c.run(retry(usable)).await, Err(Rejected::State { .. }));
 }

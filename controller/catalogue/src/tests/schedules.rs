@@ -115,10 +115,10 @@ async fn creation_is_idempotent_and_needs_its_target() {
     let other = Uuid::from_u128(71);
     assert_eq!(c.run(create(other, v1())).await, Ok(Outcome::Unchanged));
     let gold = || create(other, Target::Class("gold".into()));
-    assert!(matches!(c.run(gold()).await, Err(Rejected::Exists { .. })));
+    std::assert_matches!(c.run(gold()).await, Err(Rejected::Exists { .. }));
     c.run(delete()).await.unwrap();
     for action in [gold(), create(other, Target::Volume("v9".into())), delete()] {
-        assert!(matches!(c.run(action).await, Err(Rejected::NotFound { .. })));
+        std::assert_matches!(c.run(action).await, Err(Rejected::NotFound { .. }));
     }
 }
 
@@ -126,10 +126,7 @@ async fn creation_is_idempotent_and_needs_its_target() {
 async fn repeated_commands_do_not_repeat_a_run() {
     let mut c = scheduled().await;
     c.run(start(NIGHTLY, 2)).await.unwrap();
-    assert!(matches!(
-        c.run(start(NIGHTLY, 2)).await,
-        Err(Rejected::State { .. })
-    ));
+    std::assert_matches!(c.run(start(NIGHTLY, 2)).await, Err(Rejected::State { .. }));
     assert!(
         matches!(c.run(start(NIGHTLY, 3)).await, Err(Rejected::State { .. })),
         "the run has volumes left"
@@ -146,7 +143,7 @@ async fn repeated_commands_do_not_repeat_a_run() {
     }))
     .await
     .unwrap();
-    assert!(matches!(c.run(first.clone()).await, Err(Rejected::State { .. })));
+    std::assert_matches!(c.run(first.clone()).await, Err(Rejected::State { .. }));
     let last = RunBatch {
         after: "v1".into(),
         volumes: Vec::new(),
@@ -154,7 +151,7 @@ async fn repeated_commands_do_not_repeat_a_run() {
     };
     c.run(Action::ContinueScheduleRun(last)).await.unwrap();
     for late in [first, start(NIGHTLY, 2), start(NIGHTLY, 1)] {
-        assert!(matches!(c.run(late).await, Err(Rejected::State { .. })));
+        std::assert_matches!(c.run(late).await, Err(Rejected::State { .. }));
     }
     complete(&mut c, NIGHTLY, 3).await;
     assert_eq!(live(&mut c).await, ["nightly-3"]);
@@ -177,7 +174,10 @@ async fn pruning_waits_for_a_newer_ready_snapshot_and_spares_those_of_users() {
     row(c.run(ready(snap(2), 1, view())).await);
     c.run(prune(NIGHTLY, 2, &everything)).await.unwrap();
     assert_eq!(live(&mut c).await, ["nightly-0", "nightly-2"]);
-    assert!(schedule::prune_pending(&mut c.conn, 9).await.unwrap().is_empty());
+    assert_eq!(
+        schedule::prune_pending(&mut c.conn, 9).await.unwrap().first(),
+        None
+    );
 }
 
 #[tokio::test]
@@ -194,10 +194,10 @@ async fn snapshots_of_a_deleted_schedule_or_an_earlier_volume_are_kept() {
     )
     .await;
     complete(&mut c, recreated, 3).await;
-    assert!(matches!(
+    std::assert_matches!(
         c.run(prune(NIGHTLY, 3, &[snap(1)])).await,
         Err(Rejected::NotFound { .. })
-    ));
+    );
     c.run(prune(recreated, 3, &[snap(1), snap(2)])).await.unwrap();
     assert_eq!(live(&mut c).await, ["nightly-1", "nightly-2", "nightly-3"]);
 }
@@ -267,7 +267,7 @@ async fn nothing_runs_while_the_catalogue_is_maybe_stale() {
         Action::ContinueScheduleRun(batch(NIGHTLY, 3)),
     ] {
         execute(&mut c, "UPDATE volumes SET doubt = 1").await;
-        assert!(matches!(c.run(action.clone()).await, Err(Rejected::State { .. })));
+        std::assert_matches!(c.run(action.clone()).await, Err(Rejected::State { .. }));
         execute(&mut c, "UPDATE volumes SET doubt = 0").await;
         assert_eq!(c.run(action).await, Ok(Outcome::Changed));
     }

@@ -194,10 +194,7 @@ async fn snapshot_replica_is_rebuilt_after_an_offline_replica_resyncs() {
         [at(0, "s1", Ready), at(1, "s2", Creating)]
     );
     assert_eq!(c.run(rebuild(1)).await, Ok(Outcome::Unchanged));
-    assert!(matches!(
-        c.run(drop_snapshot_replica(1)).await,
-        Err(Rejected::State { .. })
-    ));
+    std::assert_matches!(c.run(drop_snapshot_replica(1)).await, Err(Rejected::State { .. }));
     assert_eq!(
         c.run(report("s1", &[], &[1])).await,
         Ok(Outcome::Unchanged),
@@ -349,7 +346,7 @@ async fn abandoning_the_last_snapshot_replica_needs_force_and_is_reported() {
             unusable_reason: None,
         })
     };
-    assert!(matches!(c.run(pool(false)).await, Err(Rejected::InUse { .. })));
+    std::assert_matches!(c.run(pool(false)).await, Err(Rejected::InUse { .. }));
     assert_eq!(c.run(pool(true)).await, Ok(Outcome::Changed));
     let lost = load_snapshot(&mut c).await;
     assert_eq!(lost.phase, SnapshotPhase::Failed);
@@ -359,7 +356,7 @@ async fn abandoning_the_last_snapshot_replica_needs_force_and_is_reported() {
     );
     let events = event::events(&mut c.conn, 0, 1000).await.unwrap();
     assert!(events.iter().any(|event| event.kind == "snapshot-lost"));
-    assert!(matches!(c.run(rebuild(2)).await, Err(Rejected::State { .. })));
+    std::assert_matches!(c.run(rebuild(2)).await, Err(Rejected::State { .. }));
 }
 
 #[tokio::test]

@@ -188,7 +188,7 @@ async fn volume_is_deletable_after_last_snapshot_replica_is_deleted() {
             force: None,
         })
     };
-    assert!(matches!(c.run(delete("v1")).await, Err(Rejected::InUse { .. })));
+    std::assert_matches!(c.run(delete("v1")).await, Err(Rejected::InUse { .. }));
     let remove = Action::DeleteSnapshot(DeleteSnapshot {
         snapshot: id,
         expect: None,
@@ -239,12 +239,13 @@ async fn deferred_deletion_keeps_volume_until_snapshots_are_deleted() {
     );
     let volume = c.volume("v1").await;
     assert_eq!(volume.phase, VolumePhase::Available, "the replicas must be kept");
-    assert!(
+    assert_eq!(
         unfinished::unfinished(&mut c.conn)
             .await
             .unwrap()
             .ready_for_deletion
-            .is_empty()
+            .first(),
+        None
     );
 
     let remove = Action::DeleteSnapshot(DeleteSnapshot {
@@ -319,7 +320,7 @@ async fn volume_or_pool_with_snapshots_cannot_be_deleted() {
             unusable_reason: None,
         })
     };
-    assert!(matches!(c.run(pool(false)).await, Err(Rejected::InUse { .. })));
+    std::assert_matches!(c.run(pool(false)).await, Err(Rejected::InUse { .. }));
 }
 
 /// Builds the engine's report for a copy-on-write snapshot: neither replica's pool supports reflink, so both

@@ -67,7 +67,7 @@ async fn source_network_selects_the_longest_match_unless_it_has_expired() {
         assert_eq!(token_for(&mut c, address).await.as_deref(), token, "{address}");
     }
     let again = add("again", &["10.1.0.0/16"], None);
-    assert!(matches!(c.run(again.clone()).await, Err(Rejected::Exists { .. })));
+    std::assert_matches!(c.run(again.clone()).await, Err(Rejected::Exists { .. }));
     let (name, expect) = ("narrow".into(), None);
     c.run(Action::DeleteApiToken(DeleteApiToken { name, expect }))
         .await

@@ -69,9 +69,9 @@ async fn a_volume_expires_only_when_both_clocks_say_so() {
     c.run(delete(WithSnapshots::Refuse)).await.unwrap_err();
     c.run(delete(WithSnapshots::Delete)).await.unwrap();
     c.run(Action::AgeTrash { seconds: HOUR - 1 }).await.unwrap();
-    assert!(expired(&mut c, NEXT_YEAR).await.is_empty());
+    assert_eq!(expired(&mut c, NEXT_YEAR).await.first(), None);
     c.run(Action::AgeTrash { seconds: 1 }).await.unwrap();
-    assert!(expired(&mut c, "2026-01-01T00:59:00Z").await.is_empty());
+    assert_eq!(expired(&mut c, "2026-01-01T00:59:00Z").await.first(), None);
     let due = expired(&mut c, NEXT_YEAR).await.remove(0);
 
     // The purge that a leader has decided on must not hit a later deletion.
@@ -85,7 +85,7 @@ async fn a_volume_expires_only_when_both_clocks_say_so() {
     };
     let reply = c.run(Action::DeleteVolumeAndSnapshots(purge)).await;
     assert!(matches!(reply, Err(Rejected::Revision { .. })), "{reply:?}");
-    assert!(expired(&mut c, NEXT_YEAR).await.is_empty());
+    assert_eq!(expired(&mut c, NEXT_YEAR).await.first(), None);
 }
 
 #[tokio::test]
@@ -103,7 +103,7 @@ async fn nothing_expires_from_a_restored_catalogue() {
     };
     c.run(Action::BeginTimeline(timeline)).await.unwrap();
     c.run(Action::AgeTrash { seconds: 9 * HOUR }).await.unwrap();
-    assert!(expired(&mut c, NEXT_YEAR).await.is_empty());
+    assert_eq!(expired(&mut c, NEXT_YEAR).await.first(), None);
 }
 
 #[tokio::test]
@@ -112,7 +112,7 @@ async fn a_volume_keeps_its_name_and_does_not_expire_while_its_snapshots_are_in_
     assert_eq!(c.run(delete(WithSnapshots::Keep)).await, Ok(Outcome::Changed));
     assert_eq!(c.run(delete(WithSnapshots::Keep)).await, Ok(Outcome::Unchanged));
     c.run(Action::AgeTrash { seconds: 9 * HOUR }).await.unwrap();
-    assert!(expired(&mut c, NEXT_YEAR).await.is_empty());
+    assert_eq!(expired(&mut c, NEXT_YEAR).await.first(), None);
     c.run(undelete("v2")).await.unwrap_err();
     assert_eq!(c.run(undelete("v1")).await, Ok(Outcome::Changed));
     assert_eq!(c.run(undelete("v1")).await, Ok(Outcome::Unchanged));

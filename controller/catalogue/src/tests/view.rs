@@ -8,10 +8,10 @@ use crate::node::DeleteNode;
 async fn volume_is_available_once_all_replicas_are_ready() {
     let mut c = cluster().await;
     c.run(Action::CreateVolume(volume(1))).await.unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::Attach(attach(1, "k1", 0))).await,
         Err(Rejected::State { .. })
-    ));
+    );
     assert_eq!(
         c.run(observed("s2", 1, 0)).await,
         Ok(Outcome::Unchanged),
@@ -44,10 +44,7 @@ async fn exclusive_attachment_allows_one_node_at_a_time() {
         transport: "fuse".into(),
         ..attach(1, "k1", 1)
     };
-    assert!(matches!(
-        c.run(Action::Attach(as_file)).await,
-        Err(Rejected::Exists { .. })
-    ));
+    std::assert_matches!(c.run(Action::Attach(as_file)).await, Err(Rejected::Exists { .. }));
     let rejected = c.run(Action::Attach(attach(1, "s1", 1))).await.unwrap_err();
     assert_eq!(rejected.to_string(), "the volume is attached on node k1");
     let forced = Attach {
@@ -70,13 +67,13 @@ async fn exclusive_attachment_allows_one_node_at_a_time() {
             "k1",
         ))
         .await;
-    assert!(matches!(
+    std::assert_matches!(
         rejected,
         Err(Rejected::View {
             rejection: Rejection::NotOwner { .. },
             ..
         })
-    ));
+    );
     let events = event::events(&mut c.conn, 0, 100).await.unwrap();
     assert!(
         events
@@ -100,10 +97,10 @@ async fn detach_waits_for_the_engine_unless_forced() {
     assert_eq!(requested.owner.as_deref(), Some("k1"));
     assert!(c.volume("v1").await.attachment.unwrap().detaching);
     assert_eq!(c.run(detach(false)).await, Ok(Outcome::Unchanged));
-    assert!(matches!(
+    std::assert_matches!(
         c.run(Action::Attach(attach(1, "k1", 1))).await,
         Err(Rejected::View { .. })
-    ));
+    );
     let detached = row(c.run(detach(true)).await);
     assert_eq!((detached.owner, detached.clean), (None, false));
     assert!(c.volume("v1").await.attachment.is_none());
@@ -191,13 +188,13 @@ async fn in_sync_set_changes_require_the_primary_and_current_view() {
         milestone: Milestone(0),
     };
     let by_other = c.run(change(1, remove(view(0)), "s1")).await.unwrap_err();
-    assert!(matches!(
+    std::assert_matches!(
         by_other,
         Rejected::View {
             rejection: Rejection::NotOwner { .. },
             ..
         }
-    ));
+    );
     row(c.run(change(1, remove(view(0)), "k1")).await);
     let stored = c.volume("v1").await.row;
     assert_eq!(
@@ -245,13 +242,13 @@ async fn user_attachment_preempts_offline_resync() {
             ..offline_resync("s2", 1)
         }))
         .await;
-    assert!(matches!(
+    std::assert_matches!(
         second,
         Err(Rejected::View {
             rejection: Rejection::Attached { .. },
             ..
         })
-    ));
+    );
     let user = row(c.run(Action::Attach(attach(1, "k1", 1))).await);
     assert_eq!((user.owner.as_deref(), user.view.epoch), (Some("k1"), Epoch(2)));
     let over_user = c
@@ -260,13 +257,13 @@ async fn user_attachment_preempts_offline_resync() {
             ..offline_resync("s1", 2)
         }))
         .await;
-    assert!(matches!(
+    std::assert_matches!(
         over_user,
         Err(Rejected::View {
             rejection: Rejection::Attached { .. },
             ..
         })
-    ));
+    );
     row(c
         .run(change(
             1,
@@ -301,10 +298,7 @@ async fn node_cannot_attach_a_volume_through_a_view_change() {
         expect: Epoch(1),
         force: true,
     };
-    assert!(matches!(
-        c.run(change(1, grab, "k1")).await,
-        Err(Rejected::State { .. })
-    ));
+    std::assert_matches!(c.run(change(1, grab, "k1")).await, Err(Rejected::State { .. }));
 }
 
 #[tokio::test]

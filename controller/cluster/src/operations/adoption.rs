@@ -32,9 +32,7 @@ async fn findings<'a>(
 ) -> Result<Findings<'a>> {
     *nodes = node::nodes(view.rows()).await?;
     let timeline = stor_catalogue::recovery::timeline(view.rows()).await?;
-    let id = timeline
-        .map(|timeline| timeline.id.to_string())
-        .unwrap_or_default();
+    let id = timeline.map_or_default(|timeline| timeline.id.to_string());
     Ok(Findings::of(nodes, observed, &id))
 }
 

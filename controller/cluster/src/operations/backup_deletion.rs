@@ -61,11 +61,7 @@ pub fn delete<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> B
             _ => 0,
         };
         drop(view);
-        let backup = deletion
-            .backups
-            .first()
-            .map(|(name, _)| name.clone())
-            .unwrap_or_default();
+        let backup = deletion.backups.first().map_or_default(|(name, _)| name.clone());
         let (remote, job) = (address.remote, new_job(address.remote, deletion));
         let (action, step) = match keep_seconds {
             0 => (

@@ -60,9 +60,7 @@ pub fn remove(
             pool,
             names,
             revision: ctx.cluster().sessions.revision_on_node(&node, revision),
-            timeline: timeline
-                .map(|timeline| timeline.id.to_string())
-                .unwrap_or_default(),
+            timeline: timeline.map_or_default(|timeline| timeline.id.to_string()),
         });
         if ctx.cluster().sessions.send(&node, message) {
             return Ok(Done::Applied(Outcome::Changed));

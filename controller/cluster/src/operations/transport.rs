@@ -27,7 +27,7 @@ pub(super) fn choose(node: &Node, requested: Option<String>, ublk_exhausted: boo
             Some(probe) if probe.available => Ok(requested),
             found => Err(unusable(
                 format!("node {name} does not support the transport {requested}"),
-                found.map(|probe| probe.remedy.clone()).unwrap_or_default(),
+                found.map_or_default(|probe| probe.remedy.clone()),
             )),
         };
     }

@@ -167,7 +167,7 @@ impl Dispatcher {
         }
         let queued = backup::ready_jobs(conn, &self.cursor, QUEUE_PAGE).await?;
         let last = queued.last().filter(|_| queued.len() as u64 == QUEUE_PAGE);
-        self.cursor = last.map(|job| job.id.to_string()).unwrap_or_default();
+        self.cursor = last.map_or_default(|job| job.id.to_string());
         self.long_queue = last.map(|_| now);
         let (mut started, mut catalogue_job) = (BTreeSet::new(), None);
         for job in queued {

@@ -173,13 +173,13 @@ fn evacuated_replica_gets_a_replacement() {
         panic!("not replaced");
     };
     assert_eq!(to, "s3");
-    assert!(matches!(
+    std::assert_matches!(
         **action,
         Action::PlaceReplica(PlaceReplica {
             replaces: Some(ReplicaId(0)),
             ..
         })
-    ));
+    );
 }
 
 #[test]
@@ -259,10 +259,10 @@ fn rebuild_needs_an_in_sync_source() {
     );
     let mut both = volume();
     both.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::InSync;
-    assert!(matches!(
+    std::assert_matches!(
         planned(&[evacuated("s1", true)], &both)[..],
         [EvacuationAction::Replace(..)]
-    ));
+    );
 }
 
 #[test]

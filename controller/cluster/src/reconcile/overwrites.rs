@@ -51,7 +51,7 @@ pub(super) async fn node(
             Some(one) if one.phase == SnapshotPhase::Ready => {}
             Some(one) if one.is_live() => return Ok(Ok(Next::Wait)),
             other => {
-                let reason = other.map(|one| one.reason).unwrap_or_default();
+                let reason = other.map_or_default(|one| one.reason);
                 return Ok(Err(format!(
                     "nothing was written, because snapshot {name} failed: {reason}"
                 )));

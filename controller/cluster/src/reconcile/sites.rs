@@ -81,7 +81,7 @@ impl Watch {
         let Some(result) = self.request.as_mut().and_then(|(_, request)| result_of(request)) else {
             return;
         };
-        let sent = self.request.take().map(|(sent, _)| sent).unwrap_or_default();
+        let sent = self.request.take().map_or_default(|(sent, _)| sent);
         (self.ended, self.has_failed) = (Some(Instant::now()), result.is_err());
         let Ok(sites) = result else {
             return self.others.clear();

@@ -23,8 +23,7 @@ pub fn summarize<'a>(
         let view = &mut triage.view;
         let cluster_id = cluster::cluster_id(view.rows())
             .await?
-            .map(|id| id.to_string())
-            .unwrap_or_default();
+            .map_or_default(|id| id.to_string());
         let nodes = node::nodes(view.rows()).await?;
         let pools = pool::pools(view.rows()).await?;
         let timeline = recovery::timeline(view.rows()).await?;

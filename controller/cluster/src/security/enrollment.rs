@@ -92,8 +92,7 @@ impl Service {
             cross_certificate: trust_bundle
                 .cross_signed
                 .as_ref()
-                .map(|one| one.to_vec())
-                .unwrap_or_default(),
+                .map_or_default(|one| one.to_vec()),
             revoked: trust_bundle.revoked.to_bytes(),
         }))
     }
@@ -145,7 +144,7 @@ async fn enrollment_status(
     let id = cluster::cluster_id(view.rows()).await?.filter(|_| is_valid);
     Ok(proto::EnrollmentStatus {
         token_error,
-        cluster: id.map(|id| id.to_string()).unwrap_or_default(),
+        cluster: id.map_or_default(|id| id.to_string()),
         key: state.into(),
     })
 }

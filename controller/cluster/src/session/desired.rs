@@ -104,15 +104,12 @@ pub(super) async fn load_volumes(
     volatile.extend(new.map(|one| one.volume_id.clone()));
     desired.keys = signing_key::signing_keys(conn).await?.iter().map(key).collect();
     let timeline = recovery::timeline(conn).await?;
-    desired.timeline = timeline
-        .map(|timeline| timeline.id.to_string())
-        .unwrap_or_default();
+    desired.timeline = timeline.map_or_default(|timeline| timeline.id.to_string());
     desired.keep = recovery::must_retain(conn).await?;
     desired.checksum_log = node::allows_checksum_log(conn).await?;
     desired.cluster = cluster::cluster_id(conn)
         .await?
-        .map(|id| id.to_string())
-        .unwrap_or_default();
+        .map_or_default(|id| id.to_string());
     Ok(Some(Loaded {
         desired,
         scope,
@@ -328,10 +325,7 @@ fn pool(row: NodePool) -> proto::Pool {
         adopt: row.adopt,
         revision: if row.ready { 0 } else { row.revision },
         replaces: row.replaced && !row.ready,
-        id: row
-            .identity
-            .map(|identity| identity.id.to_string())
-            .unwrap_or_default(),
+        id: row.identity.map_or_default(|identity| identity.id.to_string()),
         extension: extension.map(|extension| proto::PoolExtension {
             revision: extension.revision,
             devices: devices(extension.spec.devices),
@@ -414,8 +408,8 @@ fn engine(node: &str, volume: &Volume, addresses: &Addresses) -> Option<proto::E
     };
     // An engine without clients only copies and compares stored blocks.
     let has_clients = TransportKind::from_name(&attachment.transport).is_none_or(TransportKind::has_clients);
-    let format = Some(&volume.format).filter(|_| has_clients);
-    let for_user = Some(volume).filter(|_| attachment.purpose == Purpose::User);
+    let format = has_clients.then_some(&volume.format);
+    let for_user = (attachment.purpose == Purpose::User).then_some(volume);
     // The limits of a standby are meant for the workload after a promotion, and must not delay its updates.
     let limits = if volume.standby {
         volume.ceiling

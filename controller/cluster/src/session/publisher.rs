@@ -169,8 +169,7 @@ impl<'a> Publisher<'a> {
                 cross_certificate: trust_bundle
                     .cross_signed
                     .as_ref()
-                    .map(|one| one.to_vec())
-                    .unwrap_or_default(),
+                    .map_or_default(|one| one.to_vec()),
                 revoked: trust_bundle.revoked.to_bytes(),
                 keep: self.retain,
             }),

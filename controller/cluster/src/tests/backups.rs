@@ -120,7 +120,7 @@ async fn backup_moves_when_its_node_is_silent_and_fails_when_all_are_gone() {
         snapshot: snap(1),
         expect: None,
     });
-    assert!(matches!(c.run(delete.clone()).await, Err(Rejected::InUse { .. })));
+    std::assert_matches!(c.run(delete.clone()).await, Err(Rejected::InUse { .. }));
     for (silence, node) in [(9, Some("s1")), (10, None), (10, Some("s2"))] {
         pass(
             &mut c,
@@ -339,10 +339,7 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
         expect: None,
         properties: [(stor_api::objects::SCHEDULE_PROPERTY.into(), "n".into())].into(),
     });
-    assert!(matches!(
-        c.run(join.clone()).await,
-        Err(Rejected::NotFound { .. })
-    ));
+    std::assert_matches!(c.run(join.clone()).await, Err(Rejected::NotFound { .. }));
     c.run(Action::CreateSchedule(CreateSchedule {
         id: JOB,
         name: "n".into(),
@@ -397,7 +394,7 @@ async fn schedule_keeps_one_snapshot_and_prunes_only_after_a_success() {
         name: "r".into(),
         expect: None,
     });
-    assert!(matches!(c.run(delete).await, Err(Rejected::InUse { .. })));
+    std::assert_matches!(c.run(delete).await, Err(Rejected::InUse { .. }));
 }
 
 /// Assigns the queued jobs, and ends them in `state`.

@@ -61,7 +61,7 @@ async fn class_change_updates_the_row_and_plans_replica_changes() {
             class: "gold".into(),
         })
     };
-    assert!(matches!(c.run(change()).await, Err(Rejected::NotFound { .. })));
+    std::assert_matches!(c.run(change()).await, Err(Rejected::NotFound { .. }));
     c.run(Action::CreateClass(class(2, "fast"))).await.unwrap();
     assert_eq!(c.run(change()).await, Ok(Outcome::Changed));
     assert_eq!(c.run(change()).await, Ok(Outcome::Unchanged));

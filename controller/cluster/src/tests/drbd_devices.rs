@@ -99,7 +99,7 @@ async fn shared_attach_with_an_old_epoch_adds_a_secondary_but_never_a_primary() 
         milestone: Milestone(0),
     };
     c.run(change(1, detach, "s1")).await.unwrap();
-    assert!(matches!(c.run(shared("k1", 0)).await, Err(Rejected::View { .. })));
+    std::assert_matches!(c.run(shared("k1", 0)).await, Err(Rejected::View { .. }));
     c.run(shared("s1", 1)).await.unwrap();
     c.run(shared("k1", 0)).await.unwrap();
     assert!(c.volume("v1").await.secondaries.contains_key("k1"));

@@ -61,17 +61,18 @@ async fn rollback_keeps_old_replicas_until_new_ones_are_ready() {
             Ok(Outcome::Changed)
         );
     }
-    assert!(
+    assert_eq!(
         stor_catalogue::replica::tombstones(&mut c.conn, None)
             .await
             .unwrap()
-            .is_empty()
+            .first(),
+        None
     );
     let late = Action::UndoRollBack(UndoRollBack {
         volume: id(1),
         expect: c.volume("v1").await.row.view.epoch,
     });
-    assert!(matches!(c.run(late).await, Err(Rejected::State { .. })));
+    std::assert_matches!(c.run(late).await, Err(Rejected::State { .. }));
 }
 
 #[tokio::test]

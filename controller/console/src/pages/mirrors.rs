@@ -168,7 +168,7 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
         ("Last applied backup", optional(mirror.backup.as_ref())),
         (
             "Time of that backup",
-            mirror.data_time.as_deref().map(widgets::time).unwrap_or_default(),
+            mirror.data_time.as_deref().map_or_default(widgets::time),
         ),
         ("Snapshot", optional(mirror.snapshot.as_ref())),
         ("Diverged data", optional(mirror.diverged_snapshot.as_ref())),

@@ -176,7 +176,7 @@ fn pool_loads(io: &IoReport) -> Markup {
             html! { (text(&load.name)) @if load.saturated { p.muted { "saturated" } } },
             link("node", &load.node),
             text(format!("{:.1}", load.queue)),
-            text(load.latency_seconds.map(chart::latency).unwrap_or_default()),
+            text(load.latency_seconds.map_or_default(chart::latency)),
         ]
     });
     card(
@@ -207,7 +207,7 @@ fn busiest(io: &IoReport) -> Markup {
             text(chart::throughput(
                 rates.read_bytes_per_second + rates.write_bytes_per_second,
             )),
-            text(slowest.map(chart::latency).unwrap_or_default()),
+            text(slowest.map_or_default(chart::latency)),
         ]
     });
     card(

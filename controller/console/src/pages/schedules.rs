@@ -97,11 +97,7 @@ fn details(session: &Session, schedule: &Schedule) -> Markup {
         ("Read all data", every(schedule.full_every)),
         (
             "Last run",
-            schedule
-                .last_run
-                .as_deref()
-                .map(widgets::time)
-                .unwrap_or_default(),
+            schedule.last_run.as_deref().map_or_default(widgets::time),
         ),
         ("Next run", next_run(schedule)),
         ("Missed", optional(schedule.missed.as_ref())),

@@ -39,7 +39,7 @@ pub(super) fn table(session: &Session, snapshots: &[Snapshot], names_volume: boo
                 @if let Some(freeze) = snapshot.freeze { " " span.muted { (freeze.describe()) } }
             },
             html! { (badge(&snapshot.state)) " " (widgets::sentence(&snapshot.reason)) },
-            snapshot.copies.iter().filter_map(|one| one.allocated_bytes).max().map(bytes).unwrap_or_default(),
+            snapshot.copies.iter().filter_map(|one| one.allocated_bytes).max().map_or_default(bytes),
             bytes(snapshot.size_bytes),
             html! { (present) " of " (snapshot.wanted_copies) },
             widgets::time(&snapshot.created),

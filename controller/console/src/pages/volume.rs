@@ -245,11 +245,7 @@ fn details(volume: &Volume) -> Markup {
         ("Rate limit", widgets::limits(&volume.limits)),
         (
             "Limit with ceilings",
-            volume
-                .effective_limits
-                .as_ref()
-                .map(widgets::limits)
-                .unwrap_or_default(),
+            volume.effective_limits.as_ref().map_or_default(widgets::limits),
         ),
         ("Properties", widgets::properties(&volume.properties)),
         ("Created", widgets::time(&volume.created)),

@@ -113,7 +113,7 @@ pub fn placement_spec(spec: &StoredVolumeSpec, class: Option<&StoredClassSpec>) 
         pool: from_class(&spec.pool, |class| &class.pool),
         tenant: spec.tenant.clone(),
         tags: if spec.tags.is_empty() {
-            class.map(|class| class.tags.clone()).unwrap_or_default()
+            class.map_or_default(|class| class.tags.clone())
         } else {
             spec.tags.clone()
         },

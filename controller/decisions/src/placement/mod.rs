@@ -266,7 +266,7 @@ fn admit_node<'a>(
     let mut reject = |pool: Option<&Pool>, reason: String| {
         decisions.push(Decision {
             node: node.name.clone(),
-            pool: pool.map(|pool| pool.name.clone()).unwrap_or_default(),
+            pool: pool.map_or_default(|pool| pool.name.clone()),
             closed_to_tenant: pool.is_some_and(|pool| is_closed(spec, pool)),
             chosen: false,
             reason,

@@ -214,7 +214,7 @@ fn next_view(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> Vie
         epoch: Epoch(engine.epoch),
         config: ConfigSeq(0),
     });
-    let mut view = row.map(|row| row.row.view).unwrap_or_default();
+    let mut view = row.map_or_default(|row| row.row.view);
     for stored_view in replicas.chain(engines) {
         view.epoch = view.epoch.max(stored_view.epoch);
         view.config = view.config.max(stored_view.config);

@@ -152,15 +152,9 @@ mod tests {
         let (old, new) = ((512, "old"), (512, "new"));
         assert_eq!(choose(vec![new, new], None, None), Ok(new));
         assert_eq!(choose(vec![old, new], None, Some("new")), Ok(new));
-        assert!(matches!(
-            choose(vec![old, new], None, None),
-            Err(FormatError::Ambiguous(_))
-        ));
+        std::assert_matches!(choose(vec![old, new], None, None), Err(FormatError::Ambiguous(_)));
         for (size, key) in [(Some(4096), None), (None, Some("old"))] {
-            assert!(matches!(
-                choose(vec![new], size, key),
-                Err(FormatError::Contradicted(_))
-            ));
+            std::assert_matches!(choose(vec![new], size, key), Err(FormatError::Contradicted(_)));
         }
     }
 

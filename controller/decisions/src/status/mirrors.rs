@@ -157,8 +157,7 @@ pub(super) fn health(mirror: &Mirror) -> Option<Check> {
     let reason = mirror
         .reason
         .as_ref()
-        .map(|reason| format!(": {reason}"))
-        .unwrap_or_default();
+        .map_or_default(|reason| format!(": {reason}"));
     let (code, severity, problem, remedy) = if let Some(conflict) = &mirror.conflict {
         let remedy = format!(
             "in the cluster whose data is to be set aside, detach the volume and run storctl mirror rejoin {name}; \

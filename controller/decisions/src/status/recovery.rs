@@ -19,8 +19,7 @@ pub(super) fn checks(inputs: &StatusInputs<'_>) -> Vec<Check> {
     let id = inputs
         .timeline
         .as_ref()
-        .map(|timeline| timeline.id.to_string())
-        .unwrap_or_default();
+        .map_or_default(|timeline| timeline.id.to_string());
     let findings = if restored.is_some() || has_maybe_stale {
         Findings::of(inputs.node_rows, inputs.observed, &id)
     } else {

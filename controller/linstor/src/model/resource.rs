@@ -177,7 +177,7 @@ impl<'a> Resource<'a> {
         let is_diskless = self.replica.is_none();
         let is_leaving =
             self.replica.is_some_and(|replica| replica.leaving) || self.volume.state == VolumeState::Deleting;
-        let mut props = self.record.map(|record| record.props.clone()).unwrap_or_default();
+        let mut props = self.record.map_or_default(|record| record.props.clone());
         props.insert(POOL.to_owned(), self.pool_name(inventory));
         let is_connected = self.is_connected(inventory);
         let connections = self.peers(inventory, |peer| {
@@ -246,7 +246,7 @@ impl<'a> Resource<'a> {
             "device_path": self.device(),
             "allocated_size_kib": self.allocated_kib(),
             "usable_size_kib": self.volume.size_bytes / 1024,
-            "props": self.record.map(|record| record.volume_props.clone()).unwrap_or_default(),
+            "props": self.record.map_or_default(|record| record.volume_props.clone()),
             "flags": flags([("RESIZE", self.volume.growing_to_bytes.is_some())]),
             "uuid": uuid(&["volume", &self.definition.key, self.node]),
             "state": {"disk_state": self.disk_state(), "replication_states": replication},

@@ -138,7 +138,7 @@ fn not_enough_nodes(cause: impl Into<String>) -> Error {
 
 /// Creates replicas until the volume has as many as the target's rules say. Never removes one.
 pub(crate) async fn place(client: &Client, definition: &Definition, target: &Target) -> Result<Vec<Entry>> {
-    let before = definition.volume().map(staying).unwrap_or_default();
+    let before = definition.volume().map_or_default(staying);
     let Some(missing @ 1..) = usize::from(target.rules.replicas).checked_sub(before.len()) else {
         let message = format!(
             "{} already has {} diskful resources",

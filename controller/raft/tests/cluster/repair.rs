@@ -82,19 +82,19 @@ async fn repair_drops_entries_that_were_never_committed() {
 async fn repair_without_a_good_peer_changes_nothing() {
     let mut cluster = Cluster::of(2).await;
     let running = repair(&cluster.members[&1].options).await;
-    assert!(matches!(running, Err(RepairError::Open(OpenError::Directory(_)))));
+    std::assert_matches!(running, Err(RepairError::Open(OpenError::Directory(_))));
     let options = cluster.stop(1).await;
-    assert!(matches!(repair(&options).await, Err(RepairError::Intact(_))));
+    std::assert_matches!(repair(&options).await, Err(RepairError::Intact(_)));
     damage(&options).await;
     let before = fs::read(options.dir.join("catalogue.db")).unwrap();
     damage(&cluster.members[&2].options).await;
-    assert!(matches!(repair(&options).await, Err(RepairError::NoCopy(why)) if why[0].contains("corrupted")));
+    std::assert_matches!(repair(&options).await, Err(RepairError::NoCopy(why)) if why[0].contains("corrupted"));
     cluster.stop_all().await;
-    assert!(matches!(repair(&options).await, Err(RepairError::NoCopy(_))));
+    std::assert_matches!(repair(&options).await, Err(RepairError::NoCopy(_)));
     assert_eq!(fs::read(options.dir.join("catalogue.db")).unwrap(), before);
 
     let mut single = Cluster::of(1).await;
     let options = single.stop(1).await;
     damage(&options).await;
-    assert!(matches!(repair(&options).await, Err(RepairError::NoPeers)));
+    std::assert_matches!(repair(&options).await, Err(RepairError::NoPeers));
 }

@@ -102,7 +102,7 @@ pub(crate) async fn record_download(
     let authorized = authorize::admit(&cluster, caller.as_ref(), Requirement::role(Role::Admin)).await?;
     let principal = By {
         actor: authorized.name,
-        origin: caller.map(|caller| caller.origin).unwrap_or_default(),
+        origin: caller.map_or_default(|caller| caller.origin),
         request: "GET /api/v1/backup".to_owned(),
         tenant: None,
     };

@@ -28,7 +28,7 @@ pub(super) struct Selected {
 /// Returns the ID of the cluster and all pools, from which [`DiskOwners`] is made.
 pub(super) async fn catalogue_pools(view: &mut ReadView) -> Result<(String, Vec<Pool>), Failure> {
     let cluster = cluster::cluster_id(view.rows()).await?;
-    let cluster = cluster.map(|id| id.to_string()).unwrap_or_default();
+    let cluster = cluster.map_or_default(|id| id.to_string());
     Ok((cluster, pool::pools(view.rows()).await?))
 }
 

@@ -72,7 +72,7 @@ fn to_api(ctx: &Context, row: &pool::Pool, nodes: &[Node], view: &ReadView) -> P
             .observations
             .node(&row.spec.node)
             .and_then(|node| node.pool(row));
-        pool.disks = report.map(|report| report.disks.clone()).unwrap_or_default();
+        pool.disks = report.map_or_default(|report| report.disks.clone());
         pool.extension = row.extension.as_ref().map(|extension| ExtensionStatus {
             revision: extension.revision,
             running: extension.is_running(),

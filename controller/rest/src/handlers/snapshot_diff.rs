@@ -73,7 +73,7 @@ pub(super) async fn blocks(
             volume_id: snapshot.volume.to_string(),
             snapshot_id: snapshot.id.to_string(),
             replica: replica.0,
-            base_snapshot_id: base.as_ref().map(|base| base.id.to_string()).unwrap_or_default(),
+            base_snapshot_id: base.as_ref().map_or_default(|base| base.id.to_string()),
             base_replica: base_replica.map_or(0, |replica| replica.0),
             from: params.from,
         };

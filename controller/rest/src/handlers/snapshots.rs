@@ -58,7 +58,7 @@ pub(super) async fn list(
     let items = to_api(&mut view, &rows).await?;
     Ok(page(items, &list, |item: &Snapshot| {
         let row = rows.iter().rfind(|row| row.id.to_string() == item.id);
-        row.map(snapshot::Snapshot::list_key).unwrap_or_default()
+        row.map_or_default(snapshot::Snapshot::list_key)
     }))
 }
 

@@ -51,9 +51,7 @@ impl<'a> VolumeSample<'a> {
                     .all(|replica| replica.state == ReplicaState::InSync),
             is_attached: attachment.is_some(),
             resync_remaining: resync_remaining(&volume),
-            counters: attachment
-                .map(|attachment| attachment.counters)
-                .unwrap_or_default(),
+            counters: attachment.map_or_default(|attachment| attachment.counters),
             engines: io::engines(row, observed),
         }
     }

@@ -65,9 +65,7 @@ fn acquire_permit(proxy: &LeaderProxy, request: &HttpRequest) -> Result<StreamPe
         let status = axum::http::StatusCode::SERVICE_UNAVAILABLE;
         Failure::new(status, "too-many-watchers", title).remedy(remedy)
     };
-    let client = Caller::of(request)
-        .map(|caller| caller.client_key())
-        .unwrap_or_default();
+    let client = Caller::of(request).map_or_default(|caller| caller.client_key());
     let client_permit = proxy
         .watchers_per_client
         .try_acquire(client, MAX_WATCHERS_PER_CLIENT)

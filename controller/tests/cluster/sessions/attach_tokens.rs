@@ -36,8 +36,7 @@ fn desired_token(satellite: &Satellite) -> Vec<u8> {
     let engine = satellite.desired().engines.into_iter().next();
     engine
         .and_then(|engine| engine.volume)
-        .map(|volume| volume.attach_token)
-        .unwrap_or_default()
+        .map_or_default(|volume| volume.attach_token)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

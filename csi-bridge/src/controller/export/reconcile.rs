@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, PodSpec};
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
@@ -148,7 +149,7 @@ impl<'a> Reconciler<'a> {
             .map(|name| nodes.get(&self.cluster.stor_name(name)));
         let status = timeout(STATUS_TIMEOUT, status(pod)).await.ok().flatten();
         let facts = Facts {
-            now: jiff::Timestamp::now().as_second(),
+            now: Timestamp::now().as_second(),
             is_node_suspect: node.is_some_and(|known| {
                 known.is_none_or(|node| !node.is_ready || node.state == Some(NodeState::Offline))
             }),

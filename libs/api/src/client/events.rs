@@ -183,6 +183,6 @@ mod tests {
             (event.seq, event.severity, event.object.as_str()),
             (7, Severity::Warning, "node/s1")
         );
-        assert!(matches!(parse(b"data: {nonsense\n"), Err(Error::Answer { .. })));
+        std::assert_matches!(parse(b"data: {nonsense\n"), Err(Error::Answer { .. }));
     }
 }

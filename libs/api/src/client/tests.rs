@@ -228,10 +228,7 @@ async fn response_from_non_controller_is_reported() {
     let error = client(&[&fake.url]).status().await.unwrap_err();
     assert!(error.problem().unwrap().remedy.contains("URL"), "{error:?}");
     let other = self::fake(vec![Some((200, "hello".into()))]).await;
-    assert!(matches!(
-        client(&[&other.url]).status().await,
-        Err(Error::Answer { .. })
-    ));
+    std::assert_matches!(client(&[&other.url]).status().await, Err(Error::Answer { .. }));
 }
 
 #[tokio::test]

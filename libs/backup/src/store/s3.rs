@@ -215,8 +215,7 @@ impl S3 {
             secrets,
             route: settings
                 .public_proxy()
-                .map(|proxy| format!(" through the proxy {proxy}"))
-                .unwrap_or_default(),
+                .map_or_default(|proxy| format!(" through the proxy {proxy}")),
             bucket,
             prefix,
         })
@@ -317,10 +316,7 @@ impl S3 {
             Some(_) => (ErrorKind::Invalid, "the service rejected the request"),
             None => return failed(ErrorKind::Unavailable, "the response is not a valid S3 response"),
         };
-        let code = self
-            .code(error)
-            .map(|code| format!(", {code}"))
-            .unwrap_or_default();
+        let code = self.code(error).map_or_default(|code| format!(", {code}"));
         failed(
             kind,
             &format!("{reason} (HTTP {}{code})", status.unwrap_or_default()),

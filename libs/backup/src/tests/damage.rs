@@ -70,7 +70,7 @@ async fn salvage_gives_every_intact_chunk_and_lists_the_others() {
         (missing.unwrap(), disk)
     };
     let (missing, whole) = salvage().await;
-    assert!(missing.is_empty());
+    assert_eq!(missing.first(), None);
     for chunk in [0, 1, 3] {
         flip_byte(&target.objects("packs")[0], chunk * 65_536 + 4000);
     }

@@ -35,7 +35,7 @@ async fn cluster_reads_the_valid_files_of_the_others() {
     let target = Target::new(Some("passphrase")).await;
     let (repository, reader, directory) = (&target.repository, site(9, ""), target.root.join("sites"));
     assert_eq!(exchange(repository, &reader).await, []);
-    assert!(files(&directory).is_empty());
+    assert_eq!(files(&directory).first(), None);
     for own in [site(1, "shop"), site(2, "damaged"), site(3, "no\nname")] {
         exchange(repository, &own).await;
     }

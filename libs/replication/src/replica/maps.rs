@@ -471,7 +471,7 @@ impl Maps {
                     None => continue,
                 },
                 PageId::Unconfirmed(_) | PageId::Occupied(_) | PageId::Table(_) | PageId::Log(_) => {
-                    self.table_maps().map(|maps| maps.body(page)).unwrap_or_default()
+                    self.table_maps().map_or_default(|maps| maps.body(page))
                 }
             };
             let seqs = match self.seqs.get(&page) {

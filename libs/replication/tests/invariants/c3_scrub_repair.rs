@@ -20,7 +20,7 @@ fn with_finding() -> Rig {
     rig.set_sector(A, 20, other());
     rig.request_scrub(Some(1), 0);
     rig.run_if(100, |_| true);
-    assert!(matches!(rig.proposed[..], [(_, Change::Scrubbed { .. })]));
+    std::assert_matches!(rig.proposed[..], [(_, Change::Scrubbed { .. })]);
     rig
 }
 
@@ -83,7 +83,7 @@ fn repair_waits_while_a_snapshot_is_created() {
     let mut rig = with_finding();
     rig.request_snapshot(Some(1), true);
     rig.run_if(20, |_| true);
-    assert!(rig.waiting(Kind::Snapshot).is_empty());
+    assert_eq!(rig.waiting(Kind::Snapshot).first(), None);
     rig.decide();
     rig.run_if(1000, |_| true);
     assert_eq!(

@@ -188,7 +188,7 @@ fn replica_rejects_extent_query_with_invalid_range() {
             Some(Status::Invalid),
             "{offset}+{length}"
         );
-        assert!(disk(&out).is_empty());
+        assert_eq!(disk(&out).first(), None);
     }
 }
 

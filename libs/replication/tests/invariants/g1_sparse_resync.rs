@@ -142,7 +142,7 @@ fn writes_wait_from_extent_query_until_discard_completes() {
 fn range_after_the_hole_is_unlocked_immediately() {
     let (mut rig, query) = with_pending_query();
     rig.write(1, ByteRange::new(2 * REGION, 4096));
-    assert!(rig.waiting(Kind::Write).is_empty());
+    assert_eq!(rig.waiting(Kind::Write).first(), None);
     respond_extents(
         &mut rig,
         &query,
@@ -163,7 +163,7 @@ fn failed_or_invalid_extent_response_is_treated_as_data() {
     ] {
         let (mut rig, query) = with_pending_query();
         rig.respond_with(&query, status, body);
-        assert!(to_b(&rig, Kind::Zero).is_empty());
+        assert_eq!(to_b(&rig, Kind::Zero).first(), None);
         assert!(
             !rig.waiting(Kind::Read).is_empty(),
             "{status:?}: the range must be copied as data"
@@ -218,7 +218,7 @@ fn writes_wait_for_the_query_to_the_target() {
     }
     let rig = &mut resync.rig;
     rig.write(1, ByteRange::new(REGION, 4096));
-    assert!(rig.waiting(Kind::Write).is_empty());
+    assert_eq!(rig.waiting(Kind::Write).first(), None);
     let query = rig.take(Kind::Extents, B);
     rig.respond_with(&query, Status::Ok, Body::None);
     assert_eq!(
@@ -226,7 +226,7 @@ fn writes_wait_for_the_query_to_the_target() {
         [ByteRange::new(0, SIZE)],
         "no valid response means data"
     );
-    assert!(rig.waiting(Kind::Write).is_empty());
+    assert_eq!(rig.waiting(Kind::Write).first(), None);
 }
 
 #[test]

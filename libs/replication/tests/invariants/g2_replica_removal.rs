@@ -162,6 +162,6 @@ fn new_replica_gets_a_full_resync() {
     rig.step(engine::Event::Row(row));
     rig.run(3000);
     let (_, change) = rig.proposed.first().expect("the new replica is resynced");
-    assert!(matches!(change, Change::Add { member: B, .. }));
+    std::assert_matches!(change, Change::Add { member: B, .. });
     assert_eq!(rig.engine.counters().resynced_bytes, super::bench::SIZE);
 }

@@ -167,7 +167,7 @@ fn replica_that_reconnects_undersized_is_removed() {
         .proposed
         .first()
         .expect("the undersized replica's removal is proposed");
-    assert!(matches!(change, Change::Remove { members, .. } if members[0].0 == B));
+    std::assert_matches!(change, Change::Remove { members, .. } if members[0].0 == B);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn growth_restarts_a_running_resync() {
     });
     assert_eq!(rig.engine.progress().len(), 1, "a resync must be running");
     grow_volume(&mut rig);
-    assert!(rig.engine.progress().is_empty());
+    assert_eq!(rig.engine.progress().first(), None);
     assert!(
         rig.closed.contains(&B),
         "the connection must be closed so that no copy arrives late"
@@ -189,10 +189,7 @@ fn growth_restarts_a_running_resync() {
     // The engine is not notified that the replica has grown, so it has to poll.
     rig.info.get_mut(&B).unwrap().size = LARGER;
     rig.run(30_000);
-    assert!(matches!(
-        rig.proposed.first(),
-        Some((_, Change::Add { member: B, .. }))
-    ));
+    std::assert_matches!(rig.proposed.first(), Some((_, Change::Add { member: B, .. })));
 }
 
 #[test]

@@ -110,9 +110,7 @@ fn slow_replica_leaves_and_stays_out_until_it_is_fast() {
     assert!(load.run(25) <= 5 && load.changes.is_empty());
     load.run(15);
     assert_eq!(load.run(300), 100);
-    assert!(
-        matches!(&load.changes[..], [Change::Remove { members, .. }] if members == &[(C, EjectReason::TimedOut)])
-    );
+    std::assert_matches!(&load.changes[..], [Change::Remove { members, .. }] if members == &[(C, EjectReason::TimedOut)]);
     assert_eq!(load.slow(), [C]);
     load.latencies = [0; 4];
     assert!(load.seconds_until(&[A, B, C]) <= 40);
@@ -169,10 +167,7 @@ fn excluded_replica_returns_at_once_when_another_fails() {
 #[test]
 fn operator_ends_an_exclusion() {
     let mut load = Load::without_c();
-    assert!(matches!(
-        load.rig.engine.resync_delays(load.rig.now)[..],
-        [(C, _)]
-    ));
+    std::assert_matches!(load.rig.engine.resync_delays(load.rig.now)[..], [(C, _)]);
     load.rig.step(Event::ResyncNow);
     assert!(load.seconds_until(&[A, B, C]) <= 3);
 }
@@ -305,7 +300,7 @@ fn pending_removal_blocks_no_write_and_is_cancelled_when_another_replica_fails()
     load.has_controller = false;
     load.run(40);
     assert!(load.run(20) >= 4);
-    assert!(matches!(&load.rig.proposed[..], [(_, change)] if change.removes()));
+    std::assert_matches!(&load.rig.proposed[..], [(_, change)] if change.removes());
     load.rig.take_offline(B);
     load.run(1);
     assert!(load.rig.proposed[1].1.withdraws());

@@ -29,7 +29,7 @@ fn stopping_engine_drains_requests_before_the_flush() {
     rig.write(1, block(0));
     rig.step(Event::Stop);
     rig.run_if(1000, |sent| sent.header.kind != Kind::Write);
-    assert!(rig.waiting(Kind::Flush).is_empty());
+    assert_eq!(rig.waiting(Kind::Flush).first(), None);
     assert_eq!(rig.engine.state(rig.now), State::Stopping);
     rig.respond_if(|sent| sent.header.kind == Kind::Write);
     assert!(rig.done[&1].is_ok());
@@ -44,7 +44,7 @@ fn stopping_engine_flushes_before_declaring_regions_clean() {
     rig.respond_if(|_| true);
     rig.step(Event::Stop);
     rig.run_if(1000, |sent| sent.header.kind != Kind::Flush);
-    assert!(rig.waiting(Kind::Clean).is_empty());
+    assert_eq!(rig.waiting(Kind::Clean).first(), None);
     assert_eq!(rig.engine.state(rig.now), State::Stopping);
     rig.respond_if(|sent| matches!(sent.header.kind, Kind::Flush | Kind::StoreView));
     assert_eq!(rig.engine.state(rig.now), State::Stopped { clean: true });

@@ -93,7 +93,7 @@ fn replica_preparing_its_promise_is_not_offline() {
     assert_eq!(removal_reason(&rig), None, "B has responded to keepalives");
     rig.run(100);
     assert!(rig.is_done(1), "B has promised and acknowledged the write");
-    assert!(rig.proposed.is_empty());
+    assert_eq!(rig.proposed.first(), None);
 }
 
 #[test]

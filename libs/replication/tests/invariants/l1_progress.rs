@@ -48,9 +48,7 @@ fn assert_times_out(rig: &mut Rig, mut step: impl FnMut(&mut Rig)) {
         step(rig);
     }
     assert!(rig.now.since(start) >= REQUEST_DEADLINE);
-    assert!(
-        matches!(&rig.proposed[..], [(_, Change::Remove { members, .. })] if members == &[(B, EjectReason::TimedOut)])
-    );
+    std::assert_matches!(&rig.proposed[..], [(_, Change::Remove { members, .. })] if members == &[(B, EjectReason::TimedOut)]);
 }
 
 #[test]

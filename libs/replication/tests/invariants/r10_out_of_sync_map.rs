@@ -46,7 +46,7 @@ fn map_records_writes_before_the_dirty_bit_is_cleared() {
             .all(|page| matches!(page, PageId::OutOfSync(..))),
         "the out-of-sync map must be stored before the dirty bit is cleared"
     );
-    assert!(!pages(&out).is_empty());
+    assert_ne!(pages(&out).len(), 0);
     bench.stored();
     bench.tick(5000);
     bench.stored();

@@ -255,8 +255,5 @@ fn corrupt_payload_is_rejected() {
     let header = bench.header(Kind::PutMap, view(1, 0));
     let framed = Framed::try_from(&header.encode(4, crc32c(b"good"))).unwrap();
     assert_eq!(framed.check(b"good"), Ok(framed.payload_crc));
-    assert!(matches!(
-        framed.check(b"goof"),
-        Err(WireError::PayloadChecksum { .. })
-    ));
+    std::assert_matches!(framed.check(b"goof"), Err(WireError::PayloadChecksum { .. }));
 }

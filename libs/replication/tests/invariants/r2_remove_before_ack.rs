@@ -78,7 +78,7 @@ fn write_waits_for_committed_removal_and_stored_view() {
             .collect::<Vec<_>>(),
         [remove]
     );
-    assert!(matches!(rig.engine.state(rig.now), State::Suspended(_)));
+    std::assert_matches!(rig.engine.state(rig.now), State::Suspended(_));
     rig.run(5000);
     assert!(
         !rig.is_done(1),
@@ -205,5 +205,5 @@ fn pending_removal_is_cancelled_when_no_replica_remains_online() {
     rig.bring_online(B);
     rig.run(3000);
     // B has all writes, while A may have rebooted.
-    assert!(matches!(&rig.proposed[0].1, Change::Remove { members, .. } if members[0].0 == A));
+    std::assert_matches!(&rig.proposed[0].1, Change::Remove { members, .. } if members[0].0 == A);
 }

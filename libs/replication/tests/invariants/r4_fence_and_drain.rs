@@ -13,7 +13,7 @@ fn promise_waits_for_fence_io_and_lease() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);
     let (_, out) = bench.write(1, view(1, 0), block(0), 7);
-    assert!(disk(&out).is_empty());
+    assert_eq!(disk(&out).first(), None);
     let out = bench.stored();
     let [(old, _)] = disk(&out)[..] else {
         panic!("expected exactly one disk write: {out:?}")

@@ -268,7 +268,7 @@ fn resync_copy_does_not_block_the_repair() {
     };
     rig.respond_with(&query, Status::Ok, Body::Bytes(extents::encode(&[data])));
     let copies: Vec<Sent> = rig.sent.iter().filter(|sent| is_read(sent)).cloned().collect();
-    assert!(!copies.is_empty());
+    assert_ne!(copies.len(), 0);
     // B loses its write cache, and A cannot read the range that is being copied.
     rig.take_offline(B);
     let info = rig.info.get_mut(&B).unwrap();

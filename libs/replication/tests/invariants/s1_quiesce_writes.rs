@@ -76,7 +76,7 @@ fn group_snapshot_keeps_writes_quiesced_until_commit() {
     assert_eq!(rig.proposed, []);
     rig.request_snapshot(Some(1), false);
     rig.run(20);
-    assert!(matches!(rig.proposed[..], [(_, Change::SnapshotReady { .. })]));
+    std::assert_matches!(rig.proposed[..], [(_, Change::SnapshotReady { .. })]);
     rig.decide();
     rig.run(20);
     assert!(rig.is_done(1));

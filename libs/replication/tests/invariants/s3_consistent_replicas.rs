@@ -30,7 +30,7 @@ fn snapshot_waits_for_crash_repair_without_blocking_writes() {
     );
     rig.run(2000);
     assert_eq!(rig.engine.divergent_bytes(), 0);
-    assert!(matches!(rig.proposed[..], [(_, Change::SnapshotReady { .. })]));
+    std::assert_matches!(rig.proposed[..], [(_, Change::SnapshotReady { .. })]);
 }
 
 #[test]

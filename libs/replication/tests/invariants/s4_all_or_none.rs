@@ -22,9 +22,7 @@ fn snapshot_needs_every_in_sync_replica() {
     });
     assert_eq!(rig.proposed, []);
     rig.run(20);
-    assert!(
-        matches!(&rig.proposed[..], [(_, Change::SnapshotReady { members, .. })] if members[..] == [A, B])
-    );
+    std::assert_matches!(&rig.proposed[..], [(_, Change::SnapshotReady { members, .. })] if members[..] == [A, B]);
 }
 
 #[test]
@@ -117,7 +115,7 @@ fn precheck_is_retried_while_the_snapshot_is_unknown() {
     }
     assert_eq!(rig.proposed, []);
     rig.run(250);
-    assert!(matches!(rig.proposed[..], [(_, Change::SnapshotReady { .. })]));
+    std::assert_matches!(rig.proposed[..], [(_, Change::SnapshotReady { .. })]);
 }
 
 #[test]
@@ -129,14 +127,14 @@ fn catalogue_rejects_snapshot_with_wrong_view_or_missing_replica() {
         members: members.to_vec(),
         copying: Vec::new(),
     };
-    assert!(matches!(
+    std::assert_matches!(
         decide(&row, &ready(view(3, 0), &[A, B])),
         Err(Rejection::ViewChanged { .. })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         decide(&row, &ready(view(3, 1), &[A])),
         Err(Rejection::SnapshotIncomplete { replica: B, .. })
-    ));
+    );
     let next = decide(&row, &ready(view(3, 1), &[A, B])).unwrap();
     assert!(next.revision > row.revision);
 }

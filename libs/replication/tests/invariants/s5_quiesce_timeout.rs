@@ -65,7 +65,7 @@ fn writes_resume_while_the_catalogue_decision_is_pending() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.request_snapshot(Some(1), false);
     rig.run(50);
-    assert!(matches!(rig.proposed[..], [(_, Change::SnapshotReady { .. })]));
+    std::assert_matches!(rig.proposed[..], [(_, Change::SnapshotReady { .. })]);
     rig.write(1, block(0));
     rig.run(4800);
     assert!(!rig.is_done(1));

@@ -180,9 +180,7 @@ fn new_replica_replaces_last_replica_whose_pool_is_full() {
             resync_from_full_replica(&mut rig, 100);
         }
     }
-    assert!(
-        matches!(&rig.proposed[..], [(_, Change::Remove { members, .. })] if members == &[(A, EjectReason::NoSpace)])
-    );
+    std::assert_matches!(&rig.proposed[..], [(_, Change::Remove { members, .. })] if members == &[(A, EjectReason::NoSpace)]);
     rig.decide();
     rig.step(Event::Tick);
     rig.run(100);

@@ -53,7 +53,7 @@ fn digests(range: ByteRange, block: impl Fn(usize) -> u64) -> Vec<Digest> {
             }
         }
         let mut bytes = [0; 32];
-        for (to, from) in bytes.chunks_exact_mut(8).zip(mixed) {
+        for (to, from) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(mixed) {
             to.copy_from_slice(&from.to_le_bytes());
         }
         if zero { Digest::Zero } else { Digest::Hash(bytes) }

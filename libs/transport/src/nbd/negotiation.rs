@@ -191,8 +191,10 @@ impl<'a> InfoRequest<'a> {
 
     fn wants(&self, info: u16) -> bool {
         self.info_types
-            .chunks_exact(2)
-            .any(|number| number == info.to_be_bytes())
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .any(|number| *number == info.to_be_bytes())
     }
 }
 

@@ -211,8 +211,8 @@ mod tests {
 
     #[test]
     fn short_copies_stay_inline() {
-        assert!(matches!(Segment::copy(&[1; INLINE_MAX]), Segment::Inline(_)));
-        assert!(matches!(Segment::copy(&[1; INLINE_MAX + 1]), Segment::Bytes(_)));
+        std::assert_matches!(Segment::copy(&[1; INLINE_MAX]), Segment::Inline(_));
+        std::assert_matches!(Segment::copy(&[1; INLINE_MAX + 1]), Segment::Bytes(_));
         assert!(size_of::<Segment>() <= 128);
     }
 }

@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn encrypted_volume_is_not_served_without_its_key() {
-        assert!(matches!(cipher(None), Err(EngineError::NoKey)));
+        std::assert_matches!(cipher(None), Err(EngineError::NoKey));
     }
 
     #[test]
@@ -136,9 +136,6 @@ mod tests {
         assert_eq!(stored.crc(), crc32c(stored.bytes()));
 
         let partial = Data::new(stored.buffer, 0..100);
-        assert!(matches!(
-            cipher.decrypt(client, Ok(Some(partial))),
-            Err(IoError::Media)
-        ));
+        std::assert_matches!(cipher.decrypt(client, Ok(Some(partial))), Err(IoError::Media));
     }
 }

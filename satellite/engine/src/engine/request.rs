@@ -428,10 +428,7 @@ mod tests {
         }
         let (io, _) = requests.zeroing.next().unwrap();
         let completed = requests.complete(at(0), io, Ok(None));
-        assert!(matches!(
-            completed,
-            Some((Requester::Nbd { client: 2, .. }, Ok(None)))
-        ));
+        std::assert_matches!(completed, Some((Requester::Nbd { client: 2, .. }, Ok(None))));
         assert!(requests.zeroing.next().is_none() && requests.pending.is_empty());
         assert_eq!(requests.counters, ClientCounters::default());
     }

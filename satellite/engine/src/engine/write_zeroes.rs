@@ -123,7 +123,7 @@ mod tests {
         }
         assert!(zeroing.admit((IoId(9), Request::Read(half(3)))).is_none());
         zeroing.complete(IoId(8));
-        assert!(due(&mut zeroing).is_empty());
+        assert_eq!(due(&mut zeroing).first(), None);
         zeroing.complete(IoId(1));
         assert_eq!(due(&mut zeroing), [2]);
         zeroing.complete(IoId(0));

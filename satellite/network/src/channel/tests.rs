@@ -209,7 +209,7 @@ fn unexpected_peers_are_rejected_with_an_alert() {
     let (_, server, failed) = connect(&c1, &s1);
     assert!(matches!(failed, Err(("server", TlsError::NotANode))) && server.peer().is_none());
     // A peer that does not use TLS is rejected too.
-    assert!(matches!(client.receive(b"StW1 and more"), Err(TlsError::NotTls)));
+    std::assert_matches!(client.receive(b"StW1 and more"), Err(TlsError::NotTls));
 }
 
 fn without_certificate(trust: &Trust) -> rustls::ClientConfig {
@@ -401,12 +401,12 @@ fn repeated_or_missing_record_is_an_error_that_the_peer_learns() {
         let result = server.receive(&order.map(|nth| &*records[nth]).concat());
         assert!(matches!(result, Err(TlsError::Tls(Error::DecryptError))) && server.received == b"a");
         let alert = client.receive(&server.session.output);
-        assert!(matches!(
+        std::assert_matches!(
             alert,
             Err(TlsError::Tls(Error::AlertReceived(
                 AlertDescription::BadRecordMac
             )))
-        ));
+        );
     }
 }
 

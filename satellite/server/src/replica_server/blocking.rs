@@ -192,11 +192,7 @@ impl Loop<'_> {
                 if outcome.is_ok() && served.checksums.reserved > 0 {
                     served.table_reserved(size);
                 }
-                served.grow_error = outcome
-                    .as_ref()
-                    .err()
-                    .map(ToString::to_string)
-                    .unwrap_or_default();
+                served.grow_error = outcome.as_ref().err().map_or_default(ToString::to_string);
                 self.changed.insert(key);
                 match outcome {
                     Ok(()) => {

@@ -110,9 +110,7 @@ fn report(key: Key, slot: &Slot, last_error: Option<&ReplicaState>) -> ReplicaRe
             Slot::Opening(_) | Slot::Failed { .. } => String::new(),
         },
         checksums: checksums.map(|checksums| checksums.status),
-        checksum_error: checksums
-            .map(|checksums| checksums.error.clone())
-            .unwrap_or_default(),
+        checksum_error: checksums.map_or_default(|checksums| checksums.error.clone()),
         engine_activity: match slot {
             Slot::Served(served) => Some(served.activity.current),
             Slot::Opening(_) | Slot::Failed { .. } => None,

@@ -109,10 +109,7 @@ impl Storage {
         done: mpsc::Sender<JobResult>,
     ) -> Self {
         let node = paths.node();
-        let peers = server
-            .as_ref()
-            .map(|server| server.peers().clone())
-            .unwrap_or_default();
+        let peers = server.as_ref().map_or_default(|server| server.peers().clone());
         Self {
             node: node.to_owned(),
             inventory,

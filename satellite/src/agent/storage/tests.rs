@@ -125,7 +125,7 @@ async fn replica_is_not_deleted_while_it_may_still_be_created() {
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, deleted).await.unwrap();
-    assert!(storage.server.as_ref().unwrap().report().is_empty());
+    assert_eq!(storage.server.as_ref().unwrap().report().first(), None);
     let has_files = stor_satellite_storage::pool::file::replica_files::has_volumes(&pool).unwrap();
     assert!(!has_files, "files of the deleted replica remain");
 }
@@ -154,7 +154,7 @@ async fn first_job_after_a_whole_desired_state_reports_its_orphans() {
     };
 
     let mut state = desired(&pool, key, ReplicaAction::Serve);
-    assert!(orphans_for(&state).await.is_empty());
+    assert_eq!(orphans_for(&state).await.first(), None);
     let data = format!("{}/r1.data", key.0);
     fs::create_dir_all(pool.join(key.0.to_string())).unwrap();
     fs::write(pool.join(&data), "").unwrap();
@@ -213,7 +213,7 @@ async fn change_to_one_volume_checks_and_reports_no_other() {
         let reports = storage.take_volume_reports();
         assert_eq!(reports.len(), 1);
         assert_eq!(reports[0].1[0].state(), proto::ReplicaState::Ready);
-        assert!(storage.take_volume_reports().is_empty());
+        assert_eq!(storage.take_volume_reports().first(), None);
     }
 
     storage.set_volumes(&Desired::default(), &[key(2).0]);

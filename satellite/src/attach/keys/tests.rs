@@ -63,7 +63,7 @@ async fn offered_passphrase_ends_the_search() {
     };
     let mut search = keys.search(VOLUME, "db".to_owned(), WRAPPED.to_owned());
     search.results.recv().await.unwrap().unwrap_err();
-    assert!(matches!(offer("wrong").await, Err(Error::WrongKey)));
+    std::assert_matches!(offer("wrong").await, Err(Error::WrongKey));
     offer("correct horse").await.unwrap();
     while search.results.recv().await.unwrap().is_err() {}
     drop(search);

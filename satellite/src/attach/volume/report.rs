@@ -52,17 +52,16 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
             .device_path
             .as_ref()
             .filter(|_| !task.drbd.is_blank())
-            .map(|path| path.display().to_string())
-            .unwrap_or_default(),
+            .map_or_default(|path| path.display().to_string()),
         nbd_uri: match transport {
             Some(TransportKind::Socket) => nbd_uri(task),
             _ => String::new(),
         },
-        syncing: report.map(syncing).unwrap_or_default(),
+        syncing: report.map_or_default(syncing),
         counters: report.map(counters),
         transport: transport.map_or("", TransportKind::as_str).to_owned(),
         read_only: task.engine.as_ref().is_some_and(|engine| engine.read_only),
-        snapshot_id: snapshot.map(|(id, _)| id.to_string()).unwrap_or_default(),
+        snapshot_id: snapshot.map_or_default(|(id, _)| id.to_string()),
         snapshot_stage: snapshot.map_or("", |(_, stage)| stage_name(stage)).to_owned(),
         scrub: report.and_then(|report| report.scrub.as_ref()).map(scrub),
         secondaries_revision: report.map_or(0, |report| report.secondaries_revision),
@@ -78,8 +77,8 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
             .engine
             .as_ref()
             .map_or(0, |engine| engine.volume.row.revision),
-        version: running.map(|running| running.version.clone()).unwrap_or_default(),
-        build: running.map(|running| running.build.clone()).unwrap_or_default(),
+        version: running.map_or_default(|running| running.version.clone()),
+        build: running.map_or_default(|running| running.build.clone()),
         change: task.change.record.status(),
         has_previous_build: task.has_previous_build(),
         locked: task.running.is_none() && !task.key.problem().is_empty(),
@@ -96,13 +95,9 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
                 seconds,
             })
             .collect(),
-        lost_offsets: report
-            .map(|report| report.lost_offsets.clone())
-            .unwrap_or_default(),
+        lost_offsets: report.map_or_default(|report| report.lost_offsets.clone()),
         disputed_offset: report.and_then(|report| report.disputed_offset),
-        disconnected_secondaries: report
-            .map(|report| report.disconnected_secondaries.clone())
-            .unwrap_or_default(),
+        disconnected_secondaries: report.map_or_default(|report| report.disconnected_secondaries.clone()),
         supports_checksums: running.is_some_and(|running| running.reported_at.is_some()),
         io_wait_seconds: report.map_or(0, |report| report.io_wait_seconds),
         backlog: report.map_or(0, |report| report.backlog),
@@ -268,7 +263,7 @@ fn slow_device_reason(task: &VolumeTask) -> &'static str {
 
 fn first_non_empty(reasons: &[&str]) -> String {
     let found = reasons.iter().find(|reason| !reason.is_empty());
-    found.map(|reason| (*reason).to_owned()).unwrap_or_default()
+    found.map_or_default(|reason| (*reason).to_owned())
 }
 
 fn nbd_uri(task: &VolumeTask) -> String {

@@ -145,9 +145,6 @@ impl VolumeTask {
     }
 
     pub(super) fn name(&self) -> String {
-        self.latest
-            .as_ref()
-            .map(|volume| volume.name.clone())
-            .unwrap_or_default()
+        self.latest.as_ref().map_or_default(|volume| volume.name.clone())
     }
 }

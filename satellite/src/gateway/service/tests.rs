@@ -153,7 +153,7 @@ fn planned_stop_that_hangs_loses_the_address_with_the_lease_or_a_fence() {
 fn nothing_changes_before_an_engine_has_reported_a_lease() {
     let mut rig = Rig::new();
     rig.cut_off = true;
-    assert!(rig.run(60).is_empty());
+    assert_eq!(rig.run(60).first(), None);
 }
 
 #[test]

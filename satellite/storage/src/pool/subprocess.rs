@@ -286,6 +286,6 @@ mod tests {
             "trap '' TERM; sleep 1000 & wait; wait; sleep 1000",
             Duration::from_millis(200),
         );
-        assert!(matches!(error, Err(CommandError::Timeout { .. })));
+        std::assert_matches!(error, Err(CommandError::Timeout { .. }));
     }
 }

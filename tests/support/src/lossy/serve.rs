@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
+    LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext,
+    SetAttr, TimeOrNow, Whence, WriteFlags,
 };
-use rustix::fs::{FallocateFlags, FileType as Mode, OFlags, RawMode};
+use rustix::fs::OFlags;
 
 use super::content::{BLOCK, Content};
 use super::power::{Power, Powered};
@@ -26,8 +27,6 @@ const CACHE_TTL: Duration = Duration::ZERO;
 const CAPACITY: u64 = 4 << 20;
 /// The O_DSYNC bit alone. The constant of that name in rustix also includes the bits of O_SYNC.
 const DSYNC: i32 = 0o10000;
-const SEEK_DATA: i32 = 3;
-const SEEK_HOLE: i32 = 4;
 
 /// Serves one mount until the next power cycle.
 #[derive(Debug)]
@@ -56,13 +55,13 @@ impl Server {
         parent: INodeNo,
         name: &OsStr,
         kind: Kind,
-        mode: u32,
-        req: &Request,
+        mode: Mode,
+        owner: Owner,
     ) -> Result<FileAttr, Errno> {
         self.change(|disk| {
-            let node = disk
-                .tree()
-                .create(parent.0, name, kind, mode & 0o7777, (req.uid(), req.gid()))?;
+            let node =
+                disk.tree()
+                    .create(parent.0, name, kind, mode.bits().into(), (owner.uid, owner.gid))?;
             attributes(disk.tree(), node)
         })
     }
@@ -107,17 +106,14 @@ fn file_type(kind: &Kind) -> FileType {
         Kind::File(_) => FileType::RegularFile,
         Kind::Directory(_) => FileType::Directory,
         Kind::Link(_) => FileType::Symlink,
-        Kind::Special(mode) => match Mode::from_raw_mode(*mode as RawMode) {
-            Mode::Socket => FileType::Socket,
-            _ => FileType::NamedPipe,
-        },
+        Kind::Special(kind) => *kind,
     }
 }
 
 /// Bypasses the page cache for files opened with O_DIRECT. Otherwise the kernel follows each O_DSYNC write
 /// with a sync of the whole file, which makes more data durable than was requested.
-fn open_flags(flags: i32) -> FopenFlags {
-    if OFlags::from_bits_retain(flags.cast_unsigned()).contains(OFlags::DIRECT) {
+fn open_flags(flags: OpenFlags) -> FopenFlags {
+    if OFlags::from_bits_retain(flags.0.cast_unsigned()).contains(OFlags::DIRECT) {
         FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
     } else {
         FopenFlags::empty()
@@ -164,29 +160,20 @@ impl Filesystem for Server {
         &self,
         _: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        changes: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         let changed = self.change(|disk| {
-            if let Some(size) = size {
+            if let Some(size) = changes.size {
                 disk.tree().file_mut(ino.0)?.set_length(size);
             }
             let node = disk.tree().node_mut(ino.0)?;
-            node.mode = mode.unwrap_or(node.mode);
-            node.uid = uid.unwrap_or(node.uid);
-            node.gid = gid.unwrap_or(node.gid);
-            match mtime {
+            node.mode = changes.mode.map_or(node.mode, |mode| mode.bits().into());
+            node.uid = changes.uid.unwrap_or(node.uid);
+            node.gid = changes.gid.unwrap_or(node.gid);
+            match changes.mtime {
                 Some(TimeOrNow::SpecificTime(time)) => node.changed = time,
                 Some(TimeOrNow::Now) => node.changed = SystemTime::now(),
                 None => {}
@@ -212,30 +199,55 @@ impl Filesystem for Server {
 
     fn mknod(
         &self,
-        req: &Request,
+        _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         _: u32,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let kind = match Mode::from_raw_mode(mode as RawMode) {
-            Mode::RegularFile => Kind::File(Content::default()),
-            Mode::Socket | Mode::Fifo => Kind::Special(mode),
+        let kind = match kind {
+            FileType::RegularFile => Kind::File(Content::default()),
+            FileType::Socket | FileType::NamedPipe => Kind::Special(kind),
             _ => return reply.error(Errno::EPERM),
         };
-        answer_entry!(reply, self.create_node(parent, name, kind, mode & !umask, req));
+        answer_entry!(reply, self.create_node(parent, name, kind, mode & !umask, owner));
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let kind = Kind::Directory(Directory::default());
-        answer_entry!(reply, self.create_node(parent, name, kind, mode & !umask, req));
+        answer_entry!(reply, self.create_node(parent, name, kind, mode & !umask, owner));
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let kind = Kind::Link(target.to_owned());
-        answer_entry!(reply, self.create_node(parent, name, kind, 0o777, req));
+        answer_entry!(
+            reply,
+            self.create_node(parent, name, kind, Mode::from_bits_retain(0o777), owner)
+        );
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -260,6 +272,7 @@ impl Filesystem for Server {
         new_parent: INodeNo,
         new: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         if flags.intersects(RenameFlags::RENAME_EXCHANGE | RenameFlags::RENAME_WHITEOUT) {
@@ -275,30 +288,33 @@ impl Filesystem for Server {
         );
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let opened = self.with_disk(|disk| {
             disk.tree().node_mut(ino.0)?.open += 1;
             Ok(())
         });
         match opened {
-            Ok(()) => reply.opened(FileHandle(0), open_flags(flags.0)),
+            Ok(()) => reply.opened(FileHandle(0), open_flags(flags)),
             Err(error) => reply.error(error),
         }
     }
 
     fn create(
         &self,
-        req: &Request,
+        _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
+        _: bool,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let kind = Kind::File(Content::default());
         let created = self
-            .create_node(parent, name, kind, mode & !umask, req)
+            .create_node(parent, name, kind, mode & !umask, owner)
             .and_then(|attributes| {
                 self.with_disk(|disk| {
                     disk.tree().node_mut(attributes.ino.0)?.open += 1;
@@ -440,11 +456,10 @@ impl Filesystem for Server {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        flags: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let flags = FallocateFlags::from_bits_retain(u32::try_from(mode).unwrap_or(u32::MAX));
-        let kind = flags & !FallocateFlags::KEEP_SIZE;
+        let kind = flags & !FallocateFlags::FALLOC_FL_KEEP_SIZE;
         let is_supported = self.0.has_fallocate();
         let done = self.change(|disk| {
             if !is_supported {
@@ -452,12 +467,12 @@ impl Filesystem for Server {
             }
             let content = disk.tree().file_mut(ino.0)?;
             let end = offset.saturating_add(length);
-            if !flags.contains(FallocateFlags::KEEP_SIZE) && end > content.length() {
+            if !flags.contains(FallocateFlags::FALLOC_FL_KEEP_SIZE) && end > content.length() {
                 content.set_length(end);
             }
-            if kind == FallocateFlags::PUNCH_HOLE {
+            if kind == FallocateFlags::FALLOC_FL_PUNCH_HOLE {
                 content.zero(offset..end.min(content.length()), false);
-            } else if kind == FallocateFlags::ZERO_RANGE {
+            } else if kind == FallocateFlags::FALLOC_FL_ZERO_RANGE {
                 content.zero(offset..end.min(content.length()), true);
             } else if !kind.is_empty() {
                 return Err(rustix::io::Errno::OPNOTSUPP);
@@ -467,16 +482,18 @@ impl Filesystem for Server {
         answer_empty!(reply, done);
     }
 
-    fn lseek(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        whence: Whence,
+        reply: ReplyLseek,
+    ) {
         let found = self.with_disk(|disk| {
-            let offset = u64::try_from(offset).map_err(|_| rustix::io::Errno::INVAL)?;
-            if whence != SEEK_DATA && whence != SEEK_HOLE {
-                return Err(rustix::io::Errno::INVAL);
-            }
-            let found = disk.tree().file(ino.0)?.seek(offset, whence == SEEK_HOLE);
-            found
-                .and_then(|at| i64::try_from(at).ok())
-                .ok_or(rustix::io::Errno::NXIO)
+            let found = disk.tree().file(ino.0)?.seek(offset, whence == Whence::Hole);
+            found.ok_or(rustix::io::Errno::NXIO)
         });
         match found {
             Ok(offset) => reply.offset(offset),

@@ -31,7 +31,7 @@ pub enum Kind {
     /// A symbolic link.
     Link(PathBuf),
     /// A socket or a pipe. The value is its mode.
-    Special(u32),
+    Special(fuser::FileType),
 }
 
 /// One file, directory or link.

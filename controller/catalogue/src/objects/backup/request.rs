@@ -269,7 +269,7 @@ impl Apply<'_> {
         task: &Task,
     ) -> ApplyResult<()> {
         let (volume, backups) = subjects(task);
-        let first = backups.first().map(|(name, _)| name.clone()).unwrap_or_default();
+        let first = backups.first().map_or_default(|(name, _)| name.clone());
         let (names, snapshots): (Vec<_>, Vec<_>) = backups
             .into_iter()
             .map(|(backup, snapshot)| (backup.name, snapshot.to_string()))

@@ -227,7 +227,7 @@ impl Apply<'_> {
         {
             self.rekey_volume(&volume.name, own, key).await?;
         }
-        let before = old.map(|old| old.properties.clone()).unwrap_or_default();
+        let before = old.map_or_default(|old| old.properties.clone());
         let mut properties = volume.properties.clone();
         for key in before
             .keys()

@@ -212,7 +212,7 @@ fn import_state(
         .find(|replica| replica.state == ReplicaState::Offline);
     (
         TransferState::Verifying,
-        offline.map(|replica| replica.reason).unwrap_or_default(),
+        offline.map_or_default(|replica| replica.reason),
     )
 }
 

@@ -178,7 +178,7 @@ fn old_primary_keeps_its_mode() {
     scene.volume.attachment.as_mut().unwrap().read_only = true;
     scene.run(10).unwrap();
     scene.promote("k3");
-    assert!(matches!(&scene.run(1).unwrap().1[..], [Action::Attach(attach)] if attach.read_only));
+    std::assert_matches!(&scene.run(1).unwrap().1[..], [Action::Attach(attach)] if attach.read_only);
 }
 
 #[test]
@@ -329,5 +329,5 @@ fn detach_of_another_node_does_not_keep_the_old_primary_detached() {
     let mut scene = Scene::detaching();
     scene.state.cancel([(volume().row.volume, "k2".into())].into());
     scene.promote("k3");
-    assert!(matches!(&scene.run(1).unwrap().1[..], [Action::Attach(_)]));
+    std::assert_matches!(&scene.run(1).unwrap().1[..], [Action::Attach(_)]);
 }

@@ -58,7 +58,7 @@ fn detach_is_forced_once_node_is_lost() {
     let lost = |volume: &Volume, observed: &Observations, leader_uptime| {
         node_reports::lost_owners(std::slice::from_ref(volume), observed, leader_uptime)
     };
-    assert!(lost(&volume, &after(Duration::ZERO), LONG_UPTIME).is_empty());
+    assert_eq!(lost(&volume, &after(Duration::ZERO), LONG_UPTIME).first(), None);
     assert!(
         lost(&volume, &after(OFFLINE_AFTER), LONG_UPTIME).is_empty(),
         "an offline node is not lost yet"
@@ -66,7 +66,7 @@ fn detach_is_forced_once_node_is_lost() {
     assert!(is_stop(&lost(&volume, &after(LOST_AFTER), LONG_UPTIME), true));
     // For a node that never reported to this leader, the leader's uptime counts as its silence.
     volume.row.owner = Some("k1".into());
-    assert!(lost(&volume, &all, SECOND * 29).is_empty());
+    assert_eq!(lost(&volume, &all, SECOND * 29).first(), None);
     assert!(is_stop(&lost(&volume, &all, LOST_AFTER), true));
 }
 
@@ -112,7 +112,7 @@ fn silent_node_goes_offline_only_if_it_was_online() {
         .map(|(n, h)| (n.to_owned(), Arc::new(h.clone())))
         .collect();
     let silent = Observations::new(reports, reported_at + OFFLINE_AFTER);
-    assert!(node_reports::connections(&nodes, &silent, false).is_empty());
+    assert_eq!(node_reports::connections(&nodes, &silent, false).first(), None);
     let disconnected = Action::NodeConnection(NodeConnection {
         name: "s2".into(),
         online: false,

@@ -30,8 +30,8 @@ fn offline_resync_starts_after_delay_and_backs_off() {
         let now = start + SECOND * seconds;
         resync.decide(&[volume()], &[], &observations(now, Vec::new()), LONG_UPTIME, now)
     };
-    assert!(at(&mut resync, 0).is_empty());
-    assert!(at(&mut resync, 1).is_empty());
+    assert_eq!(at(&mut resync, 0).first(), None);
+    assert_eq!(at(&mut resync, 1).first(), None);
     assert!(is_start(&at(&mut resync, 2)));
     // A resync engine ran and stopped, but the replica is still stale.
     let now = start + SECOND * 3;
@@ -42,8 +42,8 @@ fn offline_resync_starts_after_delay_and_backs_off() {
         LONG_UPTIME,
         now,
     );
-    assert!(at(&mut resync, 4).is_empty());
-    assert!(at(&mut resync, 13).is_empty());
+    assert_eq!(at(&mut resync, 4).first(), None);
+    assert_eq!(at(&mut resync, 13).first(), None);
     assert!(is_start(&at(&mut resync, 14)));
     let now = start + SECOND * 15;
     resync.decide(
@@ -53,8 +53,8 @@ fn offline_resync_starts_after_delay_and_backs_off() {
         LONG_UPTIME,
         now,
     );
-    assert!(at(&mut resync, 16).is_empty());
-    assert!(at(&mut resync, 35).is_empty());
+    assert_eq!(at(&mut resync, 16).first(), None);
+    assert_eq!(at(&mut resync, 35).first(), None);
     assert!(is_start(&at(&mut resync, 36)));
 }
 
@@ -177,7 +177,10 @@ fn offline_resync_needs_all_in_sync_replicas_and_a_target() {
         phase: VolumePhase::Deleting,
         ..volume()
     };
-    assert!(later(deleting, &|now| observations(now, Vec::new())).is_empty());
+    assert_eq!(
+        later(deleting, &|now| observations(now, Vec::new())).first(),
+        None
+    );
 }
 
 #[test]
@@ -210,7 +213,7 @@ fn force_detached_node_is_fenced_immediately_by_any_online_replica() {
     fenced.fenced.insert("s1".into(), on_s1);
     assert!(is_start(&decide(&fenced, &s2_offline)), "no other node is online");
     let elsewhere = decide(&fenced, &observations(now, Vec::new()));
-    assert!(matches!(&elsewhere[..], [Action::Attach(a)] if a.node == "s2"));
+    std::assert_matches!(&elsewhere[..], [Action::Attach(a)] if a.node == "s2");
     let started = Volume {
         attachment: resyncing_on_s1().attachment,
         ..fenced.clone()
@@ -279,7 +282,7 @@ fn fencing_engines_are_exempt_from_engine_limit() {
         "at most four resync engines may run"
     );
     assert!(is_start(&decide(&[volume()], &many(true), 5)));
-    assert!(decide(&[volume()], &many(false)[..4], 5).is_empty());
+    assert_eq!(decide(&[volume()], &many(false)[..4], 5).first(), None);
 }
 
 #[test]
@@ -308,14 +311,14 @@ fn offline_resync_stops_after_idle_timeout() {
         syncing: vec![SyncProgress::default()],
         ..copied(1)
     };
-    assert!(at(&resyncing_on_s1(), 0, syncing).is_empty());
+    assert_eq!(at(&resyncing_on_s1(), 0, syncing).first(), None);
     assert!(
         at(&resyncing_on_s1(), 5, copied(1)).is_empty(),
         "s2 is online and still stale"
     );
-    assert!(at(&resynced, 6, copied(1)).is_empty());
-    assert!(at(&resynced, 8, copied(2)).is_empty());
-    assert!(at(&resynced, 10, copied(2)).is_empty());
+    assert_eq!(at(&resynced, 6, copied(1)).first(), None);
+    assert_eq!(at(&resynced, 8, copied(2)).first(), None);
+    assert_eq!(at(&resynced, 10, copied(2)).first(), None);
     assert!(is_stop(&at(&resynced, 11, copied(2)), false));
     let mut stopping = resynced.clone();
     stopping.attachment.as_mut().unwrap().detaching = true;
@@ -359,9 +362,9 @@ fn snapshot_of_detached_volume_starts_engine_immediately_and_keeps_it() {
         let observed = observations(now, vec![engine(EngineState::Serving)]);
         resync.decide(&[], &[running], &observed, LONG_UPTIME, now)
     };
-    assert!(engine_at(1, true).is_empty());
+    assert_eq!(engine_at(1, true).first(), None);
     assert!(engine_at(10, true).is_empty(), "the snapshot is not taken yet");
-    assert!(engine_at(11, false).is_empty());
+    assert_eq!(engine_at(11, false).first(), None);
     assert!(is_stop(&engine_at(14, false), false));
 }
 
@@ -369,10 +372,11 @@ fn snapshot_of_detached_volume_starts_engine_immediately_and_keeps_it() {
 fn resync_on_lost_node_is_abandoned_after_grace_period() {
     let now = Instant::now();
     let observed = without(now, "s1");
-    assert!(
+    assert_eq!(
         OfflineResync::default()
             .decide(&[], &[resyncing_on_s1()], &observed, SECOND * 29, now)
-            .is_empty()
+            .first(),
+        None
     );
     assert!(is_stop(
         &OfflineResync::default().decide(&[], &[resyncing_on_s1()], &observed, LONG_UPTIME, now),

@@ -245,7 +245,7 @@ async fn verification_needs_the_record_and_does_not_pile_up() {
     finish_queued(c, BackupJobState::Done, &summary).await;
     let third = run(c, 3).await.remove(0);
     end(c, &third, true).await;
-    assert!(matches!(&ready_jobs(c).await[0].task, Verify(record) if record.manifest == "m"));
+    std::assert_matches!(&ready_jobs(c).await[0].task, Verify(record) if record.manifest == "m");
     assert_eq!(end_ready(c, true).await, "verify");
     assert_eq!(ready_jobs(c).await, []);
 }
@@ -309,7 +309,7 @@ async fn last(c: &mut Catalogue) -> String {
             .await
             .unwrap()
     );
-    all.remove(&id(1)).map(|last| last.name).unwrap_or_default()
+    all.remove(&id(1)).map_or_default(|last| last.name)
 }
 
 #[tokio::test]

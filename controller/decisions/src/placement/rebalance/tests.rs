@@ -217,7 +217,7 @@ fn rebalance_respects_every_placement_rule() {
     ];
     for (index, change) in changes.into_iter().enumerate() {
         let mut cluster = Cluster::new(&[100; 3], &[5; 6]);
-        assert!(!cluster.plan().planned.is_empty());
+        assert_ne!(cluster.plan().planned.len(), 0);
         let mut class = StoredClassSpec {
             name: "gold".into(),
             replicas: 2,

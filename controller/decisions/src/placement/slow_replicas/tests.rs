@@ -100,7 +100,7 @@ fn in_sync_replica_is_replaced_sooner_than_an_excluded_one() {
     for (state, minutes) in [(SyncState::InSync, 2), (stale(), 60)] {
         let mut scene = Scene::new(1);
         scene.member(0, 1).state = state;
-        assert!(scene.run(minutes).is_empty());
+        assert_eq!(scene.run(minutes).first(), None);
         assert_eq!(scene.run(1), ["s3"]);
         assert_eq!((scene.run(100).len(), scene.events), (0, 1));
     }
@@ -148,7 +148,7 @@ fn volume_moves_at_most_once_a_day() {
     let before = scene.volumes.clone();
     assert_eq!(scene.run(3), ["s3"]);
     (scene.volumes, scene.fault.replica) = (before, 0);
-    assert!(scene.run(23 * 60).is_empty());
+    assert_eq!(scene.run(23 * 60).first(), None);
     assert_eq!(Vec::from_iter(scene.tracker.nodes()), ["s1", "s2"]);
     assert_eq!(scene.run(70), ["s3"]);
 }

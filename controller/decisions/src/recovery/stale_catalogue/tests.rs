@@ -172,14 +172,14 @@ fn row_is_verified_only_after_every_node_has_reported() {
         );
         let mut not_yet = world(same());
         not_yet.0[index].1.as_mut().unwrap().timeline = "h0".into();
-        assert!(matches!(not_yet.status(), RecoveryStatus::Pending(_)));
+        std::assert_matches!(not_yet.status(), RecoveryStatus::Pending(_));
         let mut not_searched = world(same());
         not_searched.0[index].1.as_mut().unwrap().searched = false;
-        assert!(matches!(not_searched.status(), RecoveryStatus::Pending(_)));
+        std::assert_matches!(not_searched.status(), RecoveryStatus::Pending(_));
     }
     let mut broken = same();
     broken[1].as_mut().unwrap()[0].state = ReplicaState::Failed.into();
-    assert!(matches!(world(broken).status(), RecoveryStatus::Pending(_)));
+    std::assert_matches!(world(broken).status(), RecoveryStatus::Pending(_));
 }
 
 #[test]
@@ -204,20 +204,20 @@ fn newer_replica_or_engine_locks_the_row() {
     }
     let same = || Some(vec![replica(0, view(5, 3), 5, &both)]);
     let unknown_replica = world([same(), other(), Some(vec![replica(2, view(0, 0), 0, &[])])]);
-    assert!(matches!(unknown_replica.status(), RecoveryStatus::Stale(_)));
+    std::assert_matches!(unknown_replica.status(), RecoveryStatus::Stale(_));
     let mut engine = world([same(), other(), Some(Vec::new())]);
     engine.0[2].1.as_mut().unwrap().engines.push(EngineStatus {
         volume_id: ID.to_string(),
         epoch: 6,
         ..EngineStatus::default()
     });
-    assert!(matches!(engine.status(), RecoveryStatus::Stale(_)));
+    std::assert_matches!(engine.status(), RecoveryStatus::Stale(_));
     let missing = |number| ReplicaStatus {
         state: ReplicaState::Missing.into(),
         ..replica(number, view(0, 0), 0, &[])
     };
     let one_missing = world([Some(vec![missing(0)]), other(), Some(Vec::new())]);
-    assert!(matches!(one_missing.status(), RecoveryStatus::Stale(_)));
+    std::assert_matches!(one_missing.status(), RecoveryStatus::Stale(_));
     let all_missing = world([Some(vec![missing(0)]), Some(vec![missing(1)]), Some(Vec::new())]);
     assert_eq!(all_missing.status(), RecoveryStatus::Deleted);
     let s3_offline = world([Some(vec![missing(0)]), Some(vec![missing(1)]), None]);
@@ -260,7 +260,7 @@ fn highest_view_of_in_sync_replica_is_authoritative() {
         Some(Vec::new()),
     ];
     let plan = world(reports).adopt(Some(&row)).unwrap();
-    assert!(!plan.risks.is_empty());
+    assert_ne!(plan.risks.len(), 0);
     let joined: Vec<_> = plan
         .adoption
         .replicas

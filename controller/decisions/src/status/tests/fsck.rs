@@ -30,7 +30,7 @@ fn consistent_cluster() -> Cluster {
 #[test]
 fn each_inconsistency_has_its_own_code() {
     let row = volume();
-    assert!(codes(&row, &consistent_cluster().observations()).is_empty());
+    assert_eq!(codes(&row, &consistent_cluster().observations()).first(), None);
     assert_eq!(
         codes(&row, &consistent_cluster().without("s2")),
         ["node/s2 NODE_UNHEARD"]

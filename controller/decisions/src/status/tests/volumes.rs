@@ -142,11 +142,15 @@ fn attachment_state_follows_engine_state() {
     );
     let mut resyncing = volume();
     resyncing.attachment.as_mut().unwrap().purpose = Purpose::Maintenance;
-    assert!(status::user_attachments(&resyncing, &cluster.observations()).is_empty());
-    assert!(
+    assert_eq!(
+        status::user_attachments(&resyncing, &cluster.observations()).first(),
+        None
+    );
+    assert_eq!(
         status::volume(&resyncing, &cluster.observations())
             .attachments
-            .is_empty()
+            .first(),
+        None
     );
 }
 

@@ -266,11 +266,8 @@ fn other_reason(row: &Volume, operation: &Operation, observed: &Observations) ->
                 report.is_none_or(|report| Some(report.size_bytes) < row.grow_to)
             });
             let nodes: Vec<&str> = small.map(|(_, member)| member.node.as_str()).collect();
-            Some(format!(
-                "the replica on {} has not been resized yet",
-                nodes.join(" and ")
-            ))
-            .filter(|_| !nodes.is_empty())
+            (!nodes.is_empty())
+                .then(|| format!("the replica on {} has not been resized yet", nodes.join(" and ")))
         }
         Operation::Create => None,
     };

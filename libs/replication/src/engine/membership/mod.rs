@@ -391,11 +391,7 @@ impl<P: Payload> Engine<P> {
     pub(super) fn propose(&mut self, change: Change, adding: Option<ReplicaId>, out: &mut Vec<Command<P>>) {
         let id = self.next_proposal;
         self.next_proposal += 1;
-        let mut maybe_removed = self
-            .proposal
-            .take()
-            .map(|old| old.maybe_removed)
-            .unwrap_or_default();
+        let mut maybe_removed = self.proposal.take().map_or_default(|old| old.maybe_removed);
         if let Change::Remove { members, .. } = &change {
             maybe_removed.extend(members.iter().map(|(replica, _)| *replica));
         }

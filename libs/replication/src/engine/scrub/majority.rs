@@ -214,7 +214,7 @@ mod tests {
             (found.authoritative, found.unreadable.clone()),
             (Some(id(2)), vec![id(1)])
         );
-        assert!(found.mismatched.is_empty());
+        assert_eq!(found.mismatched.first(), None);
         assert!(
             !found.has_majority(),
             "a single readable replica is not a majority"

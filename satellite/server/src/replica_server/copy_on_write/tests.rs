@@ -187,7 +187,7 @@ fn write_that_waits_for_a_busy_disk_keeps_the_snapshot() {
     cow.waiting()[0].since = Time::default();
     let noticed = now();
     cow.note_waiting_turn(noticed);
-    assert!(cow.too_slow(noticed).is_empty());
+    assert_eq!(cow.too_slow(noticed).first(), None);
     assert_eq!(cow.too_slow(cow.write_deadline().unwrap()).len(), 1);
     bench.until(is_idle);
     bench.assert_complete();

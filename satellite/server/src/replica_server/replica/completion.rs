@@ -126,7 +126,7 @@ impl Served {
                     .filter(|_| matches!(completion.result, Ok(Outcome::Count(count)) if count == len));
                 Some(Event::TableRead {
                     index,
-                    bytes: pages.map(|pages| pages.to_vec()).unwrap_or_default(),
+                    bytes: pages.map_or_default(|pages| pages.to_vec()),
                 })
             }
         }

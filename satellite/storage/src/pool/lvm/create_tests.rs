@@ -48,7 +48,7 @@ fn no_disk_is_wiped_until_all_are_validated() {
         matches!(&error, ThinError::Disk { path, .. } if path == "/dev/sdc"),
         "{error}"
     );
-    assert!(machine.state().is_empty());
+    assert_eq!(machine.state().first(), None);
 }
 
 /// A wipe confirmation applies to one disk, and only to the contents it had at the time.

@@ -39,13 +39,13 @@ fn missing_volume_group_is_not_reported_as_missing_replica() {
     assert!(find().unwrap().is_ready());
     machine.set_group_visible(false);
     store.invalidate();
-    assert!(matches!(find(), Err(ThinError::GroupMissing { .. })));
-    assert!(matches!(store.named("x"), Err(ThinError::GroupMissing { .. })));
+    std::assert_matches!(find(), Err(ThinError::GroupMissing { .. }));
+    std::assert_matches!(store.named("x"), Err(ThinError::GroupMissing { .. }));
     machine.set_group_visible(true);
     assert!(find().unwrap().is_ready(), "the missing group must not be cached");
     machine.set_missing_disks(1);
     store.invalidate();
-    assert!(matches!(find(), Err(ThinError::MissingDisks { count: 1, .. })));
+    std::assert_matches!(find(), Err(ThinError::MissingDisks { count: 1, .. }));
     machine.set_missing_disks(0);
     assert!(find().unwrap().is_ready());
 }
@@ -109,7 +109,7 @@ fn pool_is_served_when_unrelated_disks_are_missing() {
     let claim = || create::claim(&store, &thin(), &spec(&thin()), &opener());
     let id = claim().unwrap();
     machine.set_missing_disks(1);
-    assert!(matches!(claim(), Err(ThinError::MissingDisks { count: 1, .. })));
+    std::assert_matches!(claim(), Err(ThinError::MissingDisks { count: 1, .. }));
     machine.keep_pool_off_missing_disks();
     assert_eq!(claim().unwrap(), id);
     let mut pool = opened(store.clone());

@@ -251,7 +251,7 @@ impl ThinPool {
 
     /// The drives at the bottom of the thin pool's device stack.
     fn drives_now(&self) -> Vec<Drive> {
-        self.device().map(diskseq::drives_below).unwrap_or_default()
+        self.device().map_or_default(diskseq::drives_below)
     }
 
     fn device(&self) -> Option<u64> {
@@ -295,9 +295,9 @@ impl Backing for ThinPool {
         // Read the latest `diskseq` before the drives. A drive that joins the pool later must be known to
         // have been present before this scan.
         let device = self.device();
-        let paths = device.map(diskseq::paths_below).unwrap_or_default();
+        let paths = device.map_or_default(diskseq::paths_below);
         let now = (diskseq::latest(), self.drives_now(), paths);
-        let disks = device.map(diskseq::disks_below).unwrap_or_default();
+        let disks = device.map_or_default(diskseq::disks_below);
         let before = before.map(|before| before.upgraded(&now.1, &disks));
         let cache = WriteCache::next(before.as_ref(), boot, self.id, now, Drive::is_present);
         (cache.id, Some(cache))
@@ -333,7 +333,7 @@ impl Backing for ThinPool {
     }
 
     fn footprint(&self) -> Footprint {
-        self.device().map(Footprint::below).unwrap_or_default()
+        self.device().map_or_default(Footprint::below)
     }
 
     fn drift(&self) -> Vec<String> {

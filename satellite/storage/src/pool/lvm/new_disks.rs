@@ -135,7 +135,7 @@ fn find<'a>(device: &Device, disks: &'a [Disk]) -> Result<&'a Disk, ThinError> {
         return Ok(found);
     }
     let describe = |size: u64, model: &str, serial: &str, identity: Option<&Identity>| {
-        let identity = identity.map(Identity::to_string).unwrap_or_default();
+        let identity = identity.map_or_default(Identity::to_string);
         format!("{size} bytes, model {model:?}, serial {serial:?}{identity}")
     };
     Err(ThinError::OtherDisk {

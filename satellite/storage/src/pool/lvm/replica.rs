@@ -307,10 +307,7 @@ mod tests {
         let (volume, replica) = replica();
         let spec = spec(&store, volume, 1 << 20);
         store.remove(&store.find(volume, replica).unwrap()).unwrap();
-        assert!(matches!(
-            create_if_requested(&spec, &store),
-            Err(OpenError::Missing)
-        ));
+        std::assert_matches!(create_if_requested(&spec, &store), Err(OpenError::Missing));
         // Create the replica through another handle, so that this handle's cache is not invalidated.
         create_replica(&machine.store(TIMEOUT)).unwrap();
         assert!(!store.find(volume, replica).unwrap().is_ready());

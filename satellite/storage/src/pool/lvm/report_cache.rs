@@ -241,7 +241,7 @@ mod tests {
         assert_eq!(query(Vec::new()).unwrap(), [lv()], "an accepted report is cached");
         // The cached report is valid only for the other pool of the group.
         let other = cache.volumes("a", &mapped(""), |_| Err(group_missing()), || Ok(Vec::new()));
-        assert!(matches!(other, Err(ThinError::GroupMissing { .. })));
+        std::assert_matches!(other, Err(ThinError::GroupMissing { .. }));
     }
 
     #[test]

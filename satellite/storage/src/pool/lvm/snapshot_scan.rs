@@ -172,10 +172,10 @@ mod tests {
         // The volume group was present during the last pool scan.
         store.find(volume, replica).unwrap();
         machine.set_group_visible(false);
-        assert!(matches!(scan(), Err(ThinError::GroupMissing { .. })));
+        std::assert_matches!(scan(), Err(ThinError::GroupMissing { .. }));
         machine.set_group_visible(true);
         machine.set_missing_disks(1);
-        assert!(matches!(scan(), Err(ThinError::MissingDisks { .. })));
+        std::assert_matches!(scan(), Err(ThinError::MissingDisks { .. }));
         machine.set_missing_disks(0);
         let recovered = scan().unwrap();
         // The pool's metadata has not been scanned yet, so the exclusive space is unknown.

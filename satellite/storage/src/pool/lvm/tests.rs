@@ -164,7 +164,7 @@ fn reused_disk_is_not_wiped() {
     }
     // A physical volume without a group is the leftover of an interrupted removal.
     assert!(wiped(&store, id, &in_lvm));
-    assert!(report::disks(&store.lvm).unwrap().is_empty());
+    assert_eq!(report::disks(&store.lvm).unwrap().first(), None);
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn foreign_disks_and_groups_are_not_modified() {
     };
     let error = create_and_claim(&store, &wipe, &disk(Some("is mounted on /data"), None)).unwrap_err();
     assert!(matches!(error, ThinError::Disk { .. }), "{error}");
-    assert!(machine.state().is_empty());
+    assert_eq!(machine.state().first(), None);
     // A foreign volume group with the same name.
     store.change("vgcreate", &["stor-sp01", "/dev/sdz"]).unwrap();
     let error = create_and_claim(&store, &thin(), &disk(None, None)).unwrap_err();
@@ -392,23 +392,20 @@ fn foreign_pool_is_rejected_and_missing_pool_not_recreated() {
             ..opener()
         },
     ] {
-        assert!(matches!(claim(other), Err(ThinError::Used { .. })));
+        std::assert_matches!(claim(other), Err(ThinError::Used { .. }));
     }
     let known = |id| OpenContext {
         known_id: Some(id),
         ..opener()
     };
     assert_eq!(claim(known(id)).unwrap(), id);
-    assert!(matches!(
-        claim(known(Uuid::nil())),
-        Err(ThinError::IdMismatch { .. })
-    ));
+    std::assert_matches!(claim(known(Uuid::nil())), Err(ThinError::IdMismatch { .. }));
     machine.set_group_visible(false);
     let disks = destroy::DiskOps {
         scan: &|_| Ok(vec![disk(None, None)]),
         ..no_disk_ops()
     };
     create::create_if_requested(&store, &thin(), &spec(&thin()), &known(id), disks).unwrap();
-    assert!(matches!(claim(known(id)), Err(ThinError::GroupMissing { .. })));
+    std::assert_matches!(claim(known(id)), Err(ThinError::GroupMissing { .. }));
     assert!(machine.state().is_empty(), "no replacement pool may be created");
 }

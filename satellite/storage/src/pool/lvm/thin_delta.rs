@@ -149,29 +149,24 @@ fn parse(output: impl BufRead, comparison: Comparison, size: u64) -> io::Result<
         buffer.clear();
         let element = match reader.read_event_into(&mut buffer).map_err(io::Error::other)? {
             Event::Start(element) | Event::Empty(element) => element,
-            Event::End(element) if element.name().as_ref() == b"superblock" => break,
+            Event::End(element) if element.name().as_ref() == "superblock" => break,
             Event::Eof => return Err(io::ErrorKind::UnexpectedEof.into()),
             _ => continue,
         };
         let (is_mapped, differs) = match element.name().as_ref() {
-            b"superblock" => {
+            "superblock" => {
                 chunk = number(&element, "data_block_size")?.saturating_mul(SECTOR);
                 continue;
             }
-            b"diff" => {
+            "diff" => {
                 ids = Some([number(&element, "left")?, number(&element, "right")?]);
                 continue;
             }
-            b"same" => ([true, true], comparison.base.is_none()),
-            b"different" => ([true, true], true),
-            b"left_only" => ([true, false], true),
-            b"right_only" => ([false, true], true),
-            other => {
-                return Err(io::Error::other(format!(
-                    "unknown element {}",
-                    other.escape_ascii()
-                )));
-            }
+            "same" => ([true, true], comparison.base.is_none()),
+            "different" => ([true, true], true),
+            "left_only" => ([true, false], true),
+            "right_only" => ([false, true], true),
+            other => return Err(io::Error::other(format!("unknown element {other:?}"))),
         };
         let bytes = |name| number(&element, name).map(|chunks| chunks.saturating_mul(chunk));
         let range = ByteRange::new(bytes("begin")?, bytes("length")?);
@@ -198,7 +193,7 @@ fn parse(output: impl BufRead, comparison: Comparison, size: u64) -> io::Result<
 fn number(element: &BytesStart<'_>, name: &str) -> io::Result<u64> {
     let attribute = element.try_get_attribute(name).map_err(io::Error::other)?;
     attribute
-        .and_then(|attribute| str::from_utf8(&attribute.value).ok()?.parse().ok())
+        .and_then(|attribute| attribute.value.parse().ok())
         .ok_or_else(|| io::Error::other(format!("the attribute {name} is missing or not a number")))
 }
 

@@ -149,7 +149,7 @@ fn unanswered_requests_are_resent_in_order_on_another_route() {
         replica: first.0,
         link: first.1,
     });
-    assert!(matches!(harness.forwarder.state(), State::Suspended(reason) if reason.contains("k1")));
+    std::assert_matches!(harness.forwarder.state(), State::Suspended(reason) if reason.contains("k1"));
     let second = harness.open();
     assert_ne!(first.0, second.0, "the second connection uses the other node");
     assert_eq!(harness.sent(), [(Kind::Write, 1), (Kind::Write, 3)]);
@@ -258,7 +258,7 @@ fn state_is_suspended_until_a_suspended_primary_replies() {
         header,
         body,
     });
-    assert!(matches!(harness.forwarder.state(), State::Suspended(reason) if reason.contains("replicas")));
+    std::assert_matches!(harness.forwarder.state(), State::Suspended(reason) if reason.contains("replicas"));
     harness.reply((replica, link), Kind::Write, 1, Status::Ok);
     assert_eq!(harness.forwarder.state(), State::Serving);
 }
@@ -295,7 +295,7 @@ fn promotion_stops_forwarding_and_hands_over_pending_requests() {
     });
     harness.wait(Duration::from_secs(5));
     assert!(harness.forwarder.is_down());
-    assert!(harness.sent().is_empty());
+    assert_eq!(harness.sent().first(), None);
     let open: Vec<u64> = harness.forwarder.into_requests().map(|(io, _)| io.0).collect();
     assert_eq!(open, [12, 13, 14]);
 }
