@@ -56,6 +56,8 @@ pub enum Traffic {
     All,
     /// Traffic to and from controllers: Raft, satellite sessions and the API.
     Control,
+    /// The connections to a controller's peer port, as when its firewall has lost a rule. Its own connections work.
+    Inbound,
     /// Traffic between engines and replicas.
     Data,
     /// Only the large packets between engines and replicas, as on a link whose MTU is too small.
@@ -94,6 +96,7 @@ impl Cut {
         };
         let ports = match self.traffic {
             Traffic::All => return vec![format!("{interfaces} drop")],
+            Traffic::Inbound => return vec![format!("{interfaces} tcp dport {PEER_PORT} drop")],
             Traffic::Control => format!("{{ {PEER_PORT}, {API_PORT} }}"),
             Traffic::Data => DATA_PORT.to_string(),
             Traffic::LargeData => format!("{DATA_PORT} meta length gt {LARGE_PACKET}"),
@@ -113,13 +116,14 @@ pub fn both_ways(one: &str, other: &str, traffic: Traffic) -> Vec<Cut> {
     ]
 }
 
-/// Returns the cuts that isolate one machine from all others in both directions.
+/// Returns the cuts that isolate one machine from all others in both directions, or for [`Traffic::Inbound`] in one.
 pub fn isolate(machine: &str, others: &[&str], traffic: Traffic) -> Vec<Cut> {
     let mut cuts = vec![Cut {
         from: machine.to_owned(),
         to: None,
         traffic,
     }];
+    cuts.retain(|_| traffic != Traffic::Inbound);
     let others = others.iter().filter(|other| **other != machine);
     cuts.extend(others.map(|other| Cut::between(other, machine, traffic)));
     cuts

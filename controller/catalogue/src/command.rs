@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::Time;
 use crate::context::{Apply, ApplyResult};
-use crate::feature_version::{DEFAULT_TRASH, GRANTED_ACCESS};
+use crate::feature_version::{DEFAULT_TRASH, GRANTED_ACCESS, NAMED_CAUSES};
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
     expendable, login, mirror, node, pool, recovery, remote, replica, schedule, scrub, signing_key, snapshot,
@@ -321,6 +321,8 @@ commands! {
     NodeReported(args: node::NodeReported) => node_reported(&args.name, &args.info);
     /// Records that a node connected or went offline, with an event and the time at which it went offline.
     NodeConnection(args: node::NodeConnection) => node_connection(&args.name, args.online);
+    /// Records an event for a node or controller that is refused.
+    PeerRefused(args: node::PeerRefused) => peer_refused(args), since NAMED_CAUSES;
     /// Starts or cancels the evacuation of a node.
     #[serde(rename = "empty-node")]
     EvacuateNode(args: node::EvacuateNode) => evacuate_node(&args.name, args.mode);

@@ -11,6 +11,7 @@ mod io_rates;
 pub mod io_sampler;
 mod mutations;
 pub mod operations;
+mod reach;
 pub mod reconcile;
 pub mod removal_guard;
 #[cfg(test)]

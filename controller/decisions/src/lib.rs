@@ -10,6 +10,7 @@ pub mod checksums;
 pub mod drbd_device;
 pub mod expendable;
 pub mod freeze;
+pub mod leadership;
 pub mod mirror;
 pub mod observed;
 pub mod offline_use;

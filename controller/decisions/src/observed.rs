@@ -42,6 +42,12 @@ pub type LocalityObstacles = BTreeMap<(VolumeId, Epoch), String>;
 /// By volume, the node on which the leader last saw its target serve.
 pub type LastGateways = BTreeMap<VolumeId, String>;
 
+/// The nodes and controllers that are not connected because they are refused.
+pub type Refusals = BTreeMap<stor_pki::Identity, stor_pki::Refusal>;
+
+/// What the queued backup jobs wait for, as far as they have their turn among those of their volume.
+pub type JobWaits = BTreeMap<Uuid, String>;
+
 /// How often a satellite reports.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
 /// A node without a report for this long is offline: three heartbeats, plus a margin for a busy machine.
@@ -86,6 +92,10 @@ pub struct Observations {
     pub controller_software: Arc<BTreeMap<String, ControllerSoftware>>,
     /// The nodes whose satellite was last refused for its release.
     pub refused: Arc<BTreeMap<String, TooOld>>,
+    /// The result of the leader's last pass for refused peers.
+    pub refusals: Arc<Refusals>,
+    /// The result of the leader's last pass for backup jobs.
+    pub job_waits: Arc<JobWaits>,
     /// The recent failures of each task of the leader.
     pub task_failures: Arc<BTreeMap<&'static str, TaskFailures>>,
 }
@@ -111,6 +121,8 @@ impl Observations {
             controller_directories: Arc::default(),
             controller_software: Arc::default(),
             refused: Arc::default(),
+            refusals: Arc::default(),
+            job_waits: Arc::default(),
             task_failures: Arc::default(),
         }
     }
@@ -282,6 +294,8 @@ pub struct Observed {
     controller_directories: watch::Sender<Arc<BTreeMap<String, StateDirectory>>>,
     controller_software: watch::Sender<Arc<BTreeMap<String, ControllerSoftware>>>,
     refused: watch::Sender<Arc<BTreeMap<String, TooOld>>>,
+    refusals: watch::Sender<Arc<Refusals>>,
+    job_waits: watch::Sender<Arc<JobWaits>>,
     task_failures: watch::Sender<Arc<BTreeMap<&'static str, TaskFailures>>>,
 }
 
@@ -299,6 +313,8 @@ impl Default for Observed {
             controller_directories: watch::Sender::default(),
             controller_software: watch::Sender::default(),
             refused: watch::Sender::default(),
+            refusals: watch::Sender::default(),
+            job_waits: watch::Sender::default(),
             task_failures: watch::Sender::default(),
         }
     }
@@ -383,6 +399,16 @@ impl Observed {
         });
     }
 
+    /// Stores the result of a pass for refused peers.
+    pub fn set_refusals(&self, refusals: Refusals) {
+        self.refusals.send_replace(Arc::new(refusals));
+    }
+
+    /// Stores the result of a pass for backup jobs.
+    pub fn set_job_waits(&self, waits: JobWaits) {
+        self.job_waits.send_replace(Arc::new(waits));
+    }
+
     /// Stores the recent failures of a task of the leader.
     pub fn set_task_failures(&self, task: &'static str, failures: TaskFailures) {
         self.task_failures.send_modify(|all| {
@@ -414,6 +440,8 @@ impl Observed {
         observations.locality_obstacles = Arc::clone(&self.locality_obstacles.borrow());
         observations.last_gateways = Arc::clone(&self.last_gateways.borrow());
         observations.refused = Arc::clone(&self.refused.borrow());
+        observations.refusals = Arc::clone(&self.refusals.borrow());
+        observations.job_waits = Arc::clone(&self.job_waits.borrow());
         observations.controller_directories = Arc::clone(&self.controller_directories.borrow());
         observations.controller_software = Arc::clone(&self.controller_software.borrow());
         observations.task_failures = Arc::clone(&self.task_failures.borrow());

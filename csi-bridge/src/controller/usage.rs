@@ -117,10 +117,7 @@ mod tests {
             };
             changes(&recorded, &request).into_values().collect::<Vec<_>>()
         };
-        assert_eq!(
-            changed(xfs(Mode::MultiNodeMultiWriter)),
-            [] as [std::string::String; 0]
-        );
+        assert_eq!(changed(xfs(Mode::MultiNodeMultiWriter)).first(), None);
         let mut block = xfs(Mode::SingleNodeSingleWriter);
         block.access_type = Some(AccessType::Block(BlockVolume {}));
         assert_eq!(changed(block), ["ReadWriteOncePod", BLOCK, ""]);

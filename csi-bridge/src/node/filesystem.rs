@@ -154,12 +154,7 @@ pub(super) async fn create(
     stop: impl Future<Output = Status>,
 ) -> Result<(), Status> {
     let mkfs = Mkfs::of(kind).unwrap_or(Mkfs::EXT4);
-    let arguments: Vec<&str> = mkfs
-        .arguments
-        .iter()
-        .copied()
-        .chain(options.split_whitespace())
-        .collect();
+    let arguments = mkfs.command_line(options);
     run_checked(mkfs.program, &arguments, device, stop).await
 }
 

@@ -1,9 +1,13 @@
 //! Command lines and output of the file system tools that the satellite and the CSI driver run.
 
+use std::path::Path;
 use std::process::Output;
 
 /// The smallest device that `mkfs.xfs` accepts, in bytes.
 pub const MIN_XFS_BYTES: u32 = 300 << 20;
+
+/// The features of XFS that the oldest supported kernel can mount. Every `mkfs.xfs` with newer defaults comes with this file.
+const XFS_FEATURES: &str = "options=/usr/share/xfsprogs/mkfs/lts_5.15.conf";
 
 /// Maximum number of bytes of a tool's output to include in a message.
 pub const MAX_OUTPUT_BYTES: usize = 400;
@@ -14,7 +18,7 @@ pub const MAX_OUTPUT_BYTES: usize = 400;
 pub struct Mkfs {
     /// The name of the program.
     pub program: &'static str,
-    /// The arguments before the device.
+    /// The fixed part of [`Self::command_line`].
     pub arguments: &'static [&'static str],
     /// The distribution package that contains the program.
     pub package: &'static str,
@@ -34,6 +38,24 @@ impl Mkfs {
         arguments: &["-q", "-f", "-K"],
         package: "xfsprogs",
     };
+
+    /// The arguments before the device, with the user's `options`. A volume must be mountable on every node, also on one with
+    /// an older kernel. Users who choose features themselves get no others, because `mkfs.xfs` refuses a repeated setting.
+    pub fn command_line<'a>(&self, options: &'a str) -> Vec<&'a str> {
+        let chooses = options
+            .split_whitespace()
+            .any(|word| ["-c", "-i", "-m", "-n"].iter().any(|flag| word.starts_with(flag)));
+        let has_file = XFS_FEATURES
+            .split_once('=')
+            .is_some_and(|(_, path)| Path::new(path).exists());
+        let features = (*self == Self::XFS && has_file && !chooses).then_some(["-c", XFS_FEATURES]);
+        self.arguments
+            .iter()
+            .copied()
+            .chain(features.into_iter().flatten())
+            .chain(options.split_whitespace())
+            .collect()
+    }
 
     /// Returns the program for a file system type, as `mount` names it.
     pub fn of(kind: &str) -> Option<Self> {

@@ -10,6 +10,7 @@ pub mod fs_tools;
 pub mod log_limit;
 #[cfg(feature = "logging")]
 pub mod logging;
+pub mod lookup;
 pub mod memory;
 pub mod mountinfo;
 pub mod process;

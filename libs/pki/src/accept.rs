@@ -77,10 +77,10 @@ async fn accept(listener: TcpListener, trust: Trust, ready: mpsc::Sender<TlsConn
                 continue;
             }
         };
-        let (acceptor, ready) = (TlsAcceptor::from(trust.server()), ready.clone());
+        let (trust, ready) = (trust.clone(), ready.clone());
         let unauthenticated = unauthenticated.clone();
         tokio::spawn(async move {
-            let pending = handshake(acceptor, stream);
+            let pending = handshake(&trust, stream);
             let connection = permit.evicted.run_until_cancelled(pending).await.flatten();
             drop(permit);
             if let Some(mut connection) = connection {
@@ -95,7 +95,7 @@ async fn accept(listener: TcpListener, trust: Trust, ready: mpsc::Sender<TlsConn
     }
 }
 
-async fn handshake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<TlsConnection> {
+async fn handshake(trust: &Trust, stream: TcpStream) -> Option<TlsConnection> {
     let address = stream.peer_addr().ok();
     let prepared = stream
         .set_nodelay(true)
@@ -104,7 +104,12 @@ async fn handshake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<TlsConnec
         tracing::debug!(%error, "cannot set socket options on an accepted connection");
         return None;
     }
-    match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+    match timeout(
+        HANDSHAKE_TIMEOUT,
+        TlsAcceptor::from(trust.server()).accept(stream),
+    )
+    .await
+    {
         Ok(Ok(stream)) => {
             let caller = Caller::new(address, stream.get_ref().1.peer_certificates());
             Some(TlsConnection {
@@ -115,6 +120,11 @@ async fn handshake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<TlsConnec
         }
         Ok(Err(error)) => {
             tracing::debug!(?address, %error, "TLS handshake with a client failed");
+            if let Some((address, error)) =
+                address.zip(error.get_ref().and_then(|inner| inner.downcast_ref()))
+            {
+                trust.refusals().rejected_by(address.ip(), error);
+            }
             None
         }
         Err(_) => None,

@@ -11,6 +11,7 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::{InvalidDnsNameError, ServerName};
 use socket2::{SockRef, TcpKeepalive};
+use stor_host::lookup;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -99,8 +100,12 @@ impl Service<Uri> for Connector {
                 let message = format!("{uri} must include a host and a port");
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             };
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            let stream = TcpStream::connect((host, port)).await?;
+            let address = format!("{host}:{port}");
+            let addresses = match lookup::known(&address) {
+                Ok(addresses) => addresses,
+                Err(_) => tokio::task::spawn_blocking(move || lookup::resolve(&address)).await??,
+            };
+            let stream = TcpStream::connect(addresses.as_slice()).await?;
             stream.set_nodelay(true)?;
             enable_keepalive(&stream)?;
             let stream = TlsConnector::from(config).connect(expected, stream).await?;

@@ -271,7 +271,7 @@ impl Credentials {
     fn due_in(&self) -> Duration {
         let due = expiry_time(&self.certificate) - CERTIFICATE_LIFETIME * 2 / 3;
         let remaining = due.duration_since(SystemTime::now()).unwrap_or_default();
-        // The issuer's clock was ahead, so peers reject the certificate as not yet valid.
+        // The issuer's clock was ahead, so the certificate would live too long.
         if remaining > CERTIFICATE_LIFETIME / 3 + BACKDATE_MARGIN {
             Duration::ZERO
         } else {

@@ -17,6 +17,7 @@ use crate::ca::CA_COMMON_NAME;
 use crate::credentials::{Credentials, TrustError};
 use crate::data_tls::DataSettings;
 use crate::identity::Role;
+use crate::refusals::Refusals;
 use crate::token::Pin;
 use crate::trust_bundle::TrustBundle;
 use crate::verifier::ClusterVerifier;
@@ -40,22 +41,30 @@ struct Settings {
 #[derive(Clone, Debug)]
 pub struct Trust {
     settings: Arc<RwLock<Arc<Settings>>>,
+    refusals: Arc<Refusals>,
 }
 
 impl Trust {
     /// Builds the TLS configurations from `credentials`.
     pub fn new(credentials: Credentials) -> Result<Self, TrustError> {
-        let settings = Arc::new(settings(credentials)?);
+        let refusals = Arc::default();
+        let settings = Arc::new(settings(credentials, &refusals)?);
         Ok(Self {
             settings: Arc::new(RwLock::new(settings)),
+            refusals,
         })
     }
 
     /// Replaces the credentials for all later connections.
     pub fn replace(&self, credentials: Credentials) -> Result<(), TrustError> {
-        let settings = Arc::new(settings(credentials)?);
+        let settings = Arc::new(settings(credentials, &self.refusals)?);
         *self.settings.write().unwrap_or_else(PoisonError::into_inner) = settings;
         Ok(())
+    }
+
+    /// The peers that were refused recently.
+    pub fn refusals(&self) -> &Refusals {
+        &self.refusals
     }
 
     /// The current credentials.
@@ -110,7 +119,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn settings(credentials: Credentials) -> Result<Settings, TrustError> {
+fn settings(credentials: Credentials, refusals: &Arc<Refusals>) -> Result<Settings, TrustError> {
     let mut roots = RootCertStore::empty();
     for root in credentials.roots() {
         roots.add(root.clone())?;
@@ -127,7 +136,9 @@ fn settings(credentials: Credentials) -> Result<Settings, TrustError> {
         .build()?;
     let mut server = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])?
-        .with_client_cert_verifier(Arc::new(ClusterVerifier::enforcing_validity(clients, &revoked)))
+        .with_client_cert_verifier(Arc::new(ClusterVerifier::enforcing_validity(
+            clients, &revoked, refusals,
+        )))
         .with_single_cert(chain.clone(), credentials.key.clone_key())?;
     server.alpn_protocols = GRPC_PROTOCOLS.iter().map(|p| p.to_vec()).collect();
     // Disable session resumption, so that every connection verifies the certificate.
@@ -138,7 +149,9 @@ fn settings(credentials: Credentials) -> Result<Settings, TrustError> {
     let mut client = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ClusterVerifier::enforcing_validity(servers, &revoked)))
+        .with_custom_certificate_verifier(Arc::new(ClusterVerifier::enforcing_validity(
+            servers, &revoked, refusals,
+        )))
         .with_client_auth_cert(chain, credentials.key.clone_key())?;
     client.alpn_protocols = GRPC_PROTOCOLS.iter().map(|p| p.to_vec()).collect();
     client.resumption = Resumption::disabled();

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use crate::peer_identity::identity_of;
+use crate::refusals::Refusals;
 use crate::revocation::RevokedKeys;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -15,21 +16,29 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 /// Wraps a WebPKI verifier. It limits the chain to one intermediate, rejects revoked keys and optionally
-/// ignores the validity period.
+/// ignores the expiry.
+///
+/// The start of the validity period never counts. It proves nothing, and a certificate from a clock that was ahead could
+/// not be renewed.
 #[derive(Debug)]
 pub(crate) struct ClusterVerifier<V: ?Sized> {
     verifier: Arc<V>,
     revoked: Arc<RevokedKeys>,
-    check_validity: bool,
+    /// Receives the rejections. Without it, the expiry is ignored.
+    refusals: Option<Arc<Refusals>>,
 }
 
 impl<V: ?Sized> ClusterVerifier<V> {
-    /// A verifier that enforces the validity period of certificates.
-    pub(crate) fn enforcing_validity(verifier: Arc<V>, revoked: &Arc<RevokedKeys>) -> Self {
+    /// A verifier that rejects expired certificates, and records each rejection.
+    pub(crate) fn enforcing_validity(
+        verifier: Arc<V>,
+        revoked: &Arc<RevokedKeys>,
+        refusals: &Arc<Refusals>,
+    ) -> Self {
         Self {
             verifier,
             revoked: Arc::clone(revoked),
-            check_validity: true,
+            refusals: Some(Arc::clone(refusals)),
         }
     }
 
@@ -38,31 +47,35 @@ impl<V: ?Sized> ClusterVerifier<V> {
         Self {
             verifier,
             revoked: Arc::clone(revoked),
-            check_validity: false,
+            refusals: None,
         }
     }
 
-    /// Rejects a revoked key, then runs `check` for `now`. If the validity period is ignored and `now` is
-    /// outside it, runs `check` again for a time inside the period.
+    /// Rejects a revoked key, then runs `check` for `now`. If `now` is beyond an end of the validity period that is
+    /// ignored, runs `check` again for a time inside the period.
     fn check<T>(
         &self,
         certificate: &CertificateDer<'_>,
         now: UnixTime,
         check: impl Fn(UnixTime) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        if let Some((_, key)) = identity_of(Some(std::slice::from_ref(certificate)))
-            && self.revoked.contains(&key)
-        {
-            return Err(CertificateError::Revoked.into());
-        }
-        match check(now) {
-            Err(Error::InvalidCertificate(error)) if !self.check_validity => match error {
-                CertificateError::ExpiredContext { not_after, .. } => check(not_after),
+        let peer = identity_of(Some(std::slice::from_ref(certificate)));
+        let is_revoked = peer.as_ref().is_some_and(|(_, key)| self.revoked.contains(key));
+        let result = match check(now) {
+            _ if is_revoked => Err(CertificateError::Revoked.into()),
+            Err(Error::InvalidCertificate(error)) => match error {
+                CertificateError::ExpiredContext { not_after, .. } if self.refusals.is_none() => {
+                    check(not_after)
+                }
                 CertificateError::NotValidYetContext { not_before, .. } => check(not_before),
                 other => Err(other.into()),
             },
             other => other,
+        };
+        if let (Some(refusals), Some((who, _)), Err(error)) = (&self.refusals, &peer, &result) {
+            refusals.reject_certificate(who, error);
         }
+        result
     }
 }
 

@@ -122,6 +122,14 @@ pub fn open_exclusive(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
+/// Discards a range. The device may ignore that, so the range need not read as zeroes.
+pub fn discard(fd: impl AsFd, offset: u64, len: u64) -> io::Result<()> {
+    let range = [offset, len];
+    // SAFETY: the argument is an array of two `u64`, as the ioctl expects, and the descriptor is open.
+    unsafe { call::discard(fd.as_fd().as_raw_fd(), &raw const range) }?;
+    Ok(())
+}
+
 /// Makes a range read as zeroes and discards the whole chunks in it. `chunk` is the device's discard
 /// granularity in bytes, or 0 if it does not support discards. Fails if remaining data cannot be overwritten.
 pub fn free(fd: BorrowedFd<'_>, offset: u64, len: u64, chunk: u64) -> io::Result<()> {
@@ -135,12 +143,9 @@ pub fn free(fd: BorrowedFd<'_>, offset: u64, len: u64, chunk: u64) -> io::Result
     let Some((from, to)) = whole_chunks(offset, end, chunk) else {
         return overwrite_data(fd, offset, end);
     };
-    let range = [from, to - from];
-    // SAFETY: the argument is an array of two `u64`, as the ioctl expects, and the descriptor is open.
-    match unsafe { call::discard(fd.as_raw_fd(), &raw const range) } {
-        Ok(_) => {}
-        Err(nix::errno::Errno::EOPNOTSUPP) => return overwrite_data(fd, offset, end),
-        Err(errno) => return Err(errno.into()),
+    match discard(fd, from, to - from) {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => return overwrite_data(fd, offset, end),
+        result => result?,
     }
     let is_unmapped = before.is_some_and(|before| {
         ThinState::of(fd)

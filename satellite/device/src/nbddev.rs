@@ -299,6 +299,15 @@ pub fn limit_discards(index: u32, bytes: u64) -> io::Result<()> {
     )
 }
 
+/// Turns the I/O scheduler off. With one, Linux before 6.14 can resend a half-sent request under another tag after a signal,
+/// and then drops the connection.
+pub fn disable_scheduler(index: u32) -> io::Result<()> {
+    if read_sysfs(index, "queue/scheduler").is_some_and(|all| all.contains("[none]")) {
+        return Ok(());
+    }
+    fs::write(format!("/sys/block/nbd{index}/queue/scheduler"), "none")
+}
+
 /// Returns how often the kernel looks at a request without a response. If the device has no request timeout, the
 /// kernel then logs the request, and resends it only if its socket has been replaced.
 pub fn check_interval(index: u32) -> Option<Duration> {

@@ -167,7 +167,7 @@ async fn run_mkfs(mkfs: Mkfs, path: &Path, device: File, bytes: u64) -> Result<(
     // The kernel does not reassign an open device. As the standard input of `mkfs`, this one stays open even
     // if the satellite is killed, so the path cannot come to mean another volume.
     let child = Command::new(mkfs.program)
-        .args(mkfs.arguments)
+        .args(mkfs.command_line(""))
         .arg(path)
         .env("LC_ALL", "C")
         .stdin(device)

@@ -382,6 +382,9 @@ fn tune(index: u32) {
     if let Err(error) = nbddev::set_check_interval(index, CHECK_INTERVAL) {
         tracing::warn!(index, %error, "cannot set the check interval of an nbd device; I/O will pause for up to 30 s if its engine crashes");
     }
+    if let Err(error) = nbddev::disable_scheduler(index) {
+        tracing::warn!(index, %error, "cannot turn off the scheduler of an nbd device; a signal to a writer may drop its connection");
+    }
     if let Err(error) = nbddev::limit_discards(index, MAX_DISCARD) {
         tracing::warn!(index, %error, "cannot limit the discards of an nbd device; large ones may delay a resize");
     }

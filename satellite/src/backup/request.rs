@@ -1,18 +1,33 @@
 //! Short requests to a remote, which the node performs for the leader.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use stor_backup::job::{Failure, Operation, Reply, Request, Response};
 use stor_backup::{Patience, Repository};
+use stor_host::lock;
 use stor_proto::satellite::{self as proto, from_satellite};
 use tokio::sync::{Semaphore, mpsc};
 
 /// Time limit for a request, including its wait for a permit. The leader waits a little longer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limits the concurrent requests, because deriving a key from a passphrase takes much memory. The leader limits
-/// the number of waiting ones.
-static PERMITS: Semaphore = Semaphore::const_new(2);
+/// The number of requests that may open one remote at a time, because deriving a key from a passphrase takes much memory.
+/// The leader limits the number of waiting ones.
+const MAX_OPENING: usize = 2;
+
+/// The permits of each remote that is being opened, by URL. A remote that hangs has only its own.
+static PERMITS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
+
+fn permits(url: &str) -> Arc<Semaphore> {
+    let mut all = lock(&PERMITS);
+    all.retain(|_, permits| Arc::strong_count(permits) > 1);
+    Arc::clone(
+        all.entry(url.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_OPENING))),
+    )
+}
 
 /// Performs a request in the background and sends the response, unless the session has closed.
 pub(crate) fn spawn(request: proto::RemoteRequest, responses: mpsc::Sender<proto::FromSatellite>) {
@@ -38,12 +53,23 @@ async fn perform(encoded: &[u8]) -> Response {
         message: "the node cannot decode the request".to_owned(),
         remedy: "upgrade the satellites".to_owned(),
     })?;
-    let permit = PERMITS.acquire().await;
-    let repository = match operation {
-        Operation::Create => Repository::create(&settings, Patience::Interactive).await?,
-        _ => Repository::open(&settings, Patience::Interactive).await?,
-    };
-    drop(permit);
+    let (permit, creates) = (
+        permits(&settings.url).acquire_owned().await,
+        matches!(operation, Operation::Create),
+    );
+    // This outlasts the request's time limit. Otherwise, each request to a share that hangs would block one more thread.
+    let opening = tokio::spawn(async move {
+        let _permit = permit;
+        if creates {
+            Repository::create(&settings, Patience::Interactive).await
+        } else {
+            Repository::open(&settings, Patience::Interactive).await
+        }
+    });
+    let repository = opening.await.map_err(|error| Failure {
+        message: error.to_string(),
+        remedy: "retry".to_owned(),
+    })??;
     let mut reply = Reply {
         repository_id: Some(repository.id()),
         ..Reply::default()

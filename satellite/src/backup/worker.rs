@@ -26,6 +26,8 @@ use crate::unfinished_replica::UnfinishedReplica;
 
 /// A job fails after this time without progress.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(10);
+/// A job says that it waits after this time without progress.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(30);
 /// Interval between checks for a stall.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before the first retry, and the limit up to which it doubles.
@@ -134,6 +136,8 @@ struct Shared {
     downloaded_before: u64,
     /// Why the previous attempt failed, and how far it had come.
     last_failure: Option<(String, u64)>,
+    /// Whether the current attempt has made no progress for [`EXPLAIN_AFTER`].
+    is_stalled: bool,
     outcome: Option<Outcome>,
 }
 
@@ -219,9 +223,12 @@ impl Worker {
         shared.total(Summary::so_far(&shared.progress))
     }
 
-    /// Why the job is retrying; empty once it has come further than before.
+    /// Why the job is waiting or retrying; empty once it has come further than before.
     pub(super) fn last_error(&self) -> String {
         let shared = self.job.shared();
+        if shared.is_stalled {
+            return "waiting for the remote or the pool, which does not respond".to_owned();
+        }
         let current = shared
             .last_failure
             .as_ref()
@@ -274,7 +281,7 @@ impl Job {
             let settings = {
                 let mut shared = self.shared();
                 shared.downloaded_before += Summary::so_far(&shared.progress).downloaded_bytes;
-                shared.progress = Arc::clone(&progress);
+                (shared.progress, shared.is_stalled) = (Arc::clone(&progress), false);
                 shared.settings.clone()
             };
             let error = tokio::select! {
@@ -282,7 +289,7 @@ impl Job {
                     Ok(summary) => return Ok(Box::new(self.shared().total(summary))),
                     Err(error) => error,
                 },
-                () = stalled(&progress) => {
+                () = stalled(&progress, &self.shared) => {
                     let minutes = STALL_TIMEOUT.as_secs() / 60;
                     return Err(JobError::local(format!("the pool or the remote has not responded for {minutes} minutes")));
                 }
@@ -406,12 +413,13 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Completes when there has been no activity for [`STALL_TIMEOUT`].
-async fn stalled(progress: &Progress) {
+async fn stalled(progress: &Progress, shared: &Mutex<Shared>) {
     let (mut seen, mut since) = (progress.activity(), Instant::now());
     while since.elapsed() < STALL_TIMEOUT {
         sleep(STALL_CHECK_INTERVAL).await;
         if progress.activity() != seen {
             (seen, since) = (progress.activity(), Instant::now());
         }
+        lock(shared).is_stalled = since.elapsed() >= EXPLAIN_AFTER;
     }
 }

@@ -2,7 +2,7 @@
 //! request at a time, each with a timeout.
 
 use std::io::{self, Read as _, Write as _};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use stor_pki::DataStream;
@@ -232,7 +232,7 @@ fn connect(address: &str) -> io::Result<TcpStream> {
         io::ErrorKind::AddrNotAvailable,
         "the host name resolved to no address",
     );
-    for socket_address in address.to_socket_addrs()? {
+    for socket_address in stor_host::lookup::resolve(address)? {
         match TcpStream::connect_timeout(&socket_address, CONNECT_TIMEOUT) {
             Ok(stream) => {
                 stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;

@@ -104,6 +104,7 @@ pub struct PoolWorker {
     /// The result of a search since that scan.
     last_search: Option<Search>,
     failed_removals: BTreeMap<String, RemovalFailures>,
+    awaits_closing: bool,
 }
 
 /// The number of steady volumes that a periodic check visits. On a node with more volumes, the intervals between
@@ -128,7 +129,7 @@ pub struct Task {
     pub remove: Vec<String>,
     /// Scan for orphans, however recent the last scan is.
     pub rescan: bool,
-    /// A replica in the pool has failed: test whether the disk still accepts writes.
+    /// A replica in the pool has failed: test whether the disk still works.
     pub test_disk: bool,
     /// The extension that the catalogue waits for.
     pub extension: Option<Extension>,
@@ -151,8 +152,14 @@ impl PoolWorker {
         opener: &OpenContext,
         task: &Task,
     ) -> Result<PoolReport, String> {
-        self.try_reconcile(spec, boot, opener, task)
-            .map_err(|error| error.to_string())
+        let result = self.try_reconcile(spec, boot, opener, task);
+        self.awaits_closing = matches!(result, Err(PoolError::Thin(ThinError::Restarting { .. })));
+        result.map_err(|error| error.to_string())
+    }
+
+    /// Whether the last job has failed because the pool must be restarted, for which its replicas must be closed.
+    pub fn awaits_closing(&self) -> bool {
+        self.awaits_closing
     }
 
     fn open(&mut self, spec: &PoolSpec, opener: &OpenContext) -> Result<Box<dyn Backing>, PoolError> {
@@ -209,7 +216,7 @@ impl PoolWorker {
         let usage = pool.usage()?;
         let obstacle = pool
             .obstacle(usage)
-            .or_else(|| task.test_disk.then(|| pool.store().write_test())?.err());
+            .or_else(|| task.test_disk.then(|| pool.store().io_test())?.err());
         let storage_failed = obstacle.as_ref().is_some_and(PoolError::is_storage_failure);
         pool.set_locked(!storage_failed)?;
         // Write nothing if the path no longer leads to the pool that was opened.
@@ -457,10 +464,13 @@ fn do_work(pool: &mut dyn Backing, key: Key, work: Work) -> Result<WorkResult, S
             allocated,
             deleted: false,
         }),
-        Work::Delete => pool.delete(key).map(|()| WorkResult {
-            allocated: 0,
-            deleted: true,
-        }),
+        Work::Delete => match pool.delete(key) {
+            Err(PoolError::Thin(ThinError::Emptying { .. })) => Ok(WorkResult::default()),
+            result => result.map(|()| WorkResult {
+                allocated: 0,
+                deleted: true,
+            }),
+        },
     };
     result.map_err(|error| error.to_string())
 }

@@ -204,3 +204,40 @@ fn repair(target: &Target) -> anyhow::Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn remote_that_hangs_stops_no_other() -> anyhow::Result<()> {
+    let (target, hung) = (Target::directory()?, Target::directory()?);
+    cluster::with(|cluster| {
+        prepare(cluster, &target, 1)?;
+        cluster.storctl_line(&format!("remote create hung file://{}", hung.path().display()))?;
+        for number in 0..8 {
+            let name = format!("v{number}");
+            cluster.storctl_line(&format!("volume create {name} 4Mi --replicas 2"))?;
+            cluster.storctl_line(&format!("volume set {name} --property app=x"))?;
+        }
+        cluster.storctl_ok(&[
+            "schedule",
+            "create",
+            "nightly",
+            "--cron",
+            "0 0 1 7 *",
+            "--keep",
+            "2",
+            "--remote",
+            "hung",
+            "-l",
+            "app=x",
+        ])?;
+        // Like a file on a share whose server is gone, a pipe without a writer blocks whoever opens it.
+        let file = hung.path().join("stor-repository.json");
+        fs::remove_file(&file)?;
+        stor_tests::clients::run_ok("mkfifo", &[&file.display().to_string()])?;
+        cluster.storctl_line("schedule run nightly --no-wait")?;
+        wait::until(wait::LONG, "a job says that the remote keeps it waiting", || {
+            let jobs = cluster.storctl_line("backup jobs -o json")?;
+            Ok(jobs.contains("waiting for the running jobs of remote hung"))
+        })?;
+        cluster.storctl_line("backup create db1@now --remote r").map(drop)
+    })
+}

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, ensure};
 use stor_api::objects::NodeState;
 use stor_pki::{CertificateAuthority, Credentials, Identity, Trust, certificate_pem};
-use stor_tests::cluster::{CONTROLLERS, Cluster};
+use stor_tests::cluster::{self, CONTROLLERS, Cluster};
 use stor_tests::wait;
 
 use super::ca_rotation::{accepts_connection, can_renew};
@@ -21,12 +21,11 @@ fn load_credentials(cluster: &Cluster, name: &str) -> anyhow::Result<Credentials
     Credentials::load(&path)?.with_context(|| format!("{name} has no credentials"))
 }
 
-/// Kills a daemon and restarts it with a certificate that is backdated by `ago`. Returns the backdated
-/// credentials.
-fn restart_with_backdated_certificate(
+/// Kills a daemon and restarts it with a certificate that was issued `then`. Returns those credentials.
+fn restart_with_certificate_from(
     cluster: &Cluster,
     name: &str,
-    ago: Duration,
+    then: SystemTime,
 ) -> anyhow::Result<Credentials> {
     cluster.kill(&[name])?;
     let current = load_credentials(cluster, name)?;
@@ -36,7 +35,6 @@ fn restart_with_backdated_certificate(
     } else {
         (Identity::node(name), Vec::new())
     };
-    let then = SystemTime::now() - ago;
     let old =
         CertificateAuthority::from_pem(&ca_pem)?.issue_at(then, &identity, &current.public_key()?, &hosts)?;
     let path = cluster.dir().join(name).join("identity.pem");
@@ -54,7 +52,11 @@ fn restart_with_backdated_certificate(
 /// Restarts a daemon just before its certificate is due for renewal, and waits until it has renewed the
 /// certificate.
 pub(crate) fn check_renewal(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    let old = restart_with_backdated_certificate(cluster, name, NEARLY_DUE)?;
+    let old = restart_with_certificate_from(cluster, name, SystemTime::now() - NEARLY_DUE)?;
+    wait_for_renewal(cluster, name, &old)
+}
+
+fn wait_for_renewal(cluster: &Cluster, name: &str, old: &Credentials) -> anyhow::Result<()> {
     wait::until(wait::LONG, &format!("{name} has a new certificate"), || {
         Ok(load_credentials(cluster, name)?.certificate() != old.certificate())
     })?;
@@ -68,7 +70,11 @@ pub(crate) fn check_renewal(cluster: &Cluster, name: &str) -> anyhow::Result<()>
 /// Simulates a storage node that was off for more than a year. The controllers reject its expired
 /// certificate, and the node logs the reason. Other nodes still accept it, so that its data remains usable.
 pub(crate) fn check_expiry(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
-    let old = Trust::new(restart_with_backdated_certificate(cluster, node, DAY * 400)?)?;
+    let old = Trust::new(restart_with_certificate_from(
+        cluster,
+        node,
+        SystemTime::now() - DAY * 400,
+    )?)?;
     let message = wait::that(
         wait::LONG,
         &format!("{node} logs that its certificate has expired"),
@@ -92,4 +98,36 @@ pub(crate) fn check_expiry(cluster: &Cluster, node: &str) -> anyhow::Result<()> 
         "s1 rejects the expired certificate of {node}"
     );
     Ok(())
+}
+
+#[test]
+fn certificate_from_a_clock_that_was_ahead_is_renewed() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let old = restart_with_certificate_from(cluster, "s1", SystemTime::now() + DAY * 30)?;
+        wait_for_renewal(cluster, "s1", &old)?;
+        cluster.wait_healthy()
+    })
+}
+
+#[test]
+fn refused_node_is_not_shown_as_absent() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        restart_with_certificate_from(cluster, "s1", SystemTime::now() - DAY * 400)?;
+        let check = cluster.wait_check("NODE_REFUSED")?;
+        ensure!(
+            check.message == "node s1 is refused: its certificate has expired",
+            "{check:?}"
+        );
+        ensure!(check.remedy.contains("storctl node token s1"), "{check:?}");
+        ensure!(!cluster.storctl_line("status")?.contains("NODE_OFFLINE"));
+        wait::until(wait::LONG, "the refusal has an event", || {
+            Ok(cluster.storctl_line("event list")?.contains("peer-refused"))
+        })?;
+        let logged = cluster
+            .log(&cluster.leader()?)
+            .matches("a peer is refused")
+            .count();
+        ensure!(logged == 1, "the refusal was logged {logged} times");
+        Ok(())
+    })
 }

@@ -203,3 +203,30 @@ fn delayed_resync_is_reported_and_started_on_request() -> anyhow::Result<()> {
         volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
+
+#[test]
+fn leader_that_cannot_be_dialled_hands_over() -> anyhow::Result<()> {
+    on_machines("a leader behind a firewall", |cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer.wait_for(200)?;
+        let (network, leader) = (cluster.network()?, cluster.leader()?);
+        network.cut(network::isolate(
+            &machine_of(&leader),
+            &network.machines(),
+            Traffic::Inbound,
+        ))?;
+        cluster.kill(&["s1"])?;
+        writer.wait_for(200)?;
+        println!(
+            "{leader} blocked, s1 down: longest wait {:?}",
+            writer.max_latency()
+        );
+        ensure!(cluster.leader()? != leader, "{leader} still leads");
+        network.heal_all()?;
+        cluster.start_again(&["s1"])?;
+        volume.wait_in_sync()?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}

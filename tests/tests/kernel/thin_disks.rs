@@ -276,6 +276,48 @@ fn dead_disk_is_replaced_and_damaged_metadata_is_repaired() -> anyhow::Result<()
     )
 }
 
+#[test]
+fn disk_that_returns_under_another_name_is_taken_up_again() -> anyhow::Result<()> {
+    let test = "thin_disks::disk_that_returns_under_another_name_is_taken_up_again";
+    let prepare = || sh("modprobe sd_mod; modprobe scsi_debug dev_size_mb=132 delay=0").map(drop);
+    with(test, &[300 * MIB], prepare, |cluster| {
+        wait_disk(cluster, "/dev/sda", str::is_empty)?;
+        create_on_lun(cluster, "/dev/sda")?;
+        let volume = create_single(cluster, "only", "16Mi")?;
+        let mut history = volume.fill_and_detach(256)?;
+        let medium = volume.attach_socket()?;
+        sh("echo 1 >/sys/block/sda/device/delete")?;
+        wait_failed(cluster, "")?;
+        sh("for host in /sys/class/scsi_host/*; do echo '- - -' >$host/scan; done")?;
+        wait::until(wait::LONG, "the pool is usable", || {
+            Ok(pool(cluster, "s1").is_ok())
+        })?;
+        volume.verify(&medium, &mut history)?;
+        let mut history = volume.fill(&medium, 256)?;
+        volume.verify(&medium, &mut history)?;
+        volume.detach(CLIENT)
+    })
+}
+
+#[test]
+fn autoextend_threshold_of_the_host_refuses_nothing() -> anyhow::Result<()> {
+    let test = "thin_disks::autoextend_threshold_of_the_host_refuses_nothing";
+    let prepare = || {
+        Ok(fs::write(
+            "/etc/lvm/lvm.conf",
+            "activation { thin_pool_autoextend_threshold=50 }",
+        )?)
+    };
+    with(test, &[100 * MIB; 2], prepare, |cluster| {
+        create_pool(cluster, FIRST)?;
+        let capacity = pool(cluster, "s1")?.capacity_bytes;
+        create_single(cluster, "large", "64Mi")?
+            .fill_and_detach(usize::try_from(capacity * 6 / 10 / 4096)?)?;
+        cluster.storctl_line("snapshot create large@s")?;
+        create_single(cluster, "next", "4Mi").map(drop)
+    })
+}
+
 /// Deactivates the pool of s1, and overwrites the index of its data blocks. `thin_check` finds that, and the mappings
 /// from which it can be rebuilt stay intact.
 fn damage_space_map() -> anyhow::Result<()> {

@@ -38,8 +38,9 @@ impl World {
         let traffic = match traffic {
             "all" => Traffic::All,
             "control" => Traffic::Control,
+            "inbound" => Traffic::Inbound,
             "data" => Traffic::Data,
-            _ => bail!("the traffic is `all`, `control` or `data`, not `{traffic}`"),
+            _ => bail!("the traffic is `all`, `control`, `inbound` or `data`, not `{traffic}`"),
         };
         let Some(network) = self
             .site

@@ -1,6 +1,7 @@
 //! State shared by all parts of a controller: the Raft node with the catalogue, the satellites' reports, and
 //! their sessions.
 
+mod callers;
 mod context;
 mod desired_changes;
 mod feature_gate;
@@ -44,7 +45,7 @@ use stor_catalogue::{Action, Catalogue, Command, Reply, Time, node};
 use stor_decisions::observed::{Observations, Observed};
 use stor_decisions::policy::Policy;
 use stor_host::lock;
-use stor_pki::{Connector, Identity};
+use stor_pki::{Connector, Identity, Refusal};
 use stor_raft::{MemberInfo, Node, ProposeError};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -97,6 +98,7 @@ pub struct Cluster {
     pub followers: Followers,
     /// The policy for automatic maintenance.
     pub policy: Policy,
+    pub(crate) callers: callers::Callers,
     pub(crate) leases: leases::Leases,
     pub(crate) removals: removals::Removals,
     pub(crate) user_detaches: user_detaches::UserDetaches,
@@ -207,6 +209,7 @@ impl Cluster {
             credentials,
             followers: Followers::default(),
             policy,
+            callers: callers::Callers::default(),
             leases: leases::Leases::default(),
             shown_rebalance: Mutex::default(),
             removals: removals::Removals::default(),
@@ -288,6 +291,21 @@ impl Cluster {
             .connect_with_connector(connector)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    /// The other controllers that this one refuses, or is refused by.
+    pub fn refused_controllers(&self) -> impl Iterator<Item = (Identity, Refusal)> {
+        let members = self.raft.members().into_iter();
+        members
+            .filter(|member| member.peer.id != self.raft.me().id && member.reachable != Some(true))
+            .filter_map(|member| {
+                let (who, (host, _)) = (
+                    Identity::controller(&member.peer.name),
+                    member.peer.peer_address.rsplit_once(':')?,
+                );
+                let refusal = self.credentials.trust.refusals().of(&who, host)?;
+                Some((who, refusal))
+            })
     }
 
     /// Returns a linearizable read view, which includes every change acknowledged before this call. Works

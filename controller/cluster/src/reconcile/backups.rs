@@ -14,7 +14,7 @@ use stor_catalogue::remote::{self};
 use stor_catalogue::replica::ReplicaPhase;
 use stor_catalogue::snapshot::{self, SnapshotPhase};
 use stor_catalogue::{Action, volume};
-use stor_decisions::observed::Observations;
+use stor_decisions::observed::{JobWaits, Observations};
 use stor_decisions::verdict::snapshot::readers;
 use stor_proto::satellite::{BackupJobState, ReplicaState};
 use stor_replication::ids::{SnapshotId, VolumeId};
@@ -26,8 +26,10 @@ use super::overwrites::{self, Next};
 use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError};
 
-/// Maximum number of jobs on one node, without restores.
-const MAX_JOBS_PER_NODE: usize = 2;
+/// Maximum number of jobs for one remote on one node, without restores.
+const MAX_JOBS_PER_REMOTE: usize = 2;
+/// A node with this many jobs takes only one for each further remote. Remotes that hang thus never stop another.
+const MAX_JOBS_PER_NODE: usize = 4;
 /// A job returns to the queue when its node has been silent for this long.
 const REASSIGN_AFTER: Duration = Duration::from_secs(10);
 /// A job fails when the nodes that it needs have been silent for this long.
@@ -56,8 +58,17 @@ pub(crate) struct Dispatcher {
     cursor: String,
     /// When a pass last found a long queue.
     long_queue: Option<Instant>,
-    /// The backup of the catalogue that this controller is uploading.
-    upload: Option<Upload>,
+    /// By remote, the backup of the catalogue that this controller is uploading.
+    uploads: BTreeMap<String, Upload>,
+    waits: JobWaits,
+}
+
+/// The remote of each job on each node, without restores.
+type Slots = BTreeMap<String, Vec<String>>;
+
+fn take_slot(slots: &mut Slots, node: &str, job: &Job) {
+    let remotes = slots.entry(node.to_owned()).or_default();
+    remotes.extend(job.overwrite().is_none().then(|| job.remote.clone()));
 }
 
 impl Task for Dispatcher {
@@ -90,48 +101,48 @@ impl Dispatcher {
             .clone()
             .with_leader_uptime(cluster.time_as_leader());
         let conn = view.rows();
-        let (mut actions, catalogue_job) = self.decide(conn, &observed, Instant::now()).await?;
-        if let Some(upload) = &mut self.upload {
-            match backup::job(conn, upload.job)
+        let (mut actions, catalogue_jobs) = self.decide(conn, &observed, Instant::now()).await?;
+        cluster.observed.set_job_waits(self.waits.clone());
+        for (remote, mut upload) in std::mem::take(&mut self.uploads) {
+            if let Some(job) = backup::job(conn, upload.job)
                 .await?
                 .filter(|job| job.result.is_none())
             {
-                Some(job) => {
-                    if let Some(result) = upload.result() {
-                        actions.push(finish(conn, &job, result.map_err(Failure::Final)).await?);
-                    }
+                if let Some(result) = upload.result() {
+                    actions.push(finish(conn, &job, result.map_err(Failure::Final)).await?);
                 }
-                None => self.upload = None,
+                self.uploads.insert(remote, upload);
             }
-        } else if let Some(job) = catalogue_job
-            && let (Some(remote), JobTask::Backup(description)) =
-                (remote::remote(conn, &job.remote).await?, job.task)
-        {
-            self.upload = Some(Upload::start(
-                Arc::clone(cluster),
-                job.id,
-                remote.spec,
-                description,
-            ));
+        }
+        for job in catalogue_jobs {
+            if !self.uploads.contains_key(&job.remote)
+                && let (Some(remote), JobTask::Backup(description)) =
+                    (remote::remote(conn, &job.remote).await?, job.task)
+            {
+                self.uploads.insert(
+                    job.remote,
+                    Upload::start(Arc::clone(cluster), job.id, remote.spec, description),
+                );
+            }
         }
         Ok(actions)
     }
 
-    /// Returns the commands for the jobs of the nodes, and a queued backup of the catalogue.
+    /// Returns the commands for the jobs of the nodes, and the queued backups of the catalogue.
     pub(crate) async fn decide(
         &mut self,
         conn: &mut SqliteConnection,
         observed: &Observations,
         now: Instant,
-    ) -> sqlx::Result<(Vec<Action>, Option<Job>)> {
+    ) -> sqlx::Result<(Vec<Action>, Vec<Job>)> {
         let mut actions = Vec::new();
-        let (mut jobs_on, mut blocked) = (BTreeMap::<String, usize>::new(), BTreeMap::new());
+        let (mut slots, mut blocked) = (Slots::new(), BTreeMap::new());
         let running = backup::running_jobs(conn).await?;
         self.is_overwriting = running.iter().any(|job| job.overwrite().is_some());
         for job in running {
             actions.extend(match &job.node {
                 Some(node) => {
-                    *jobs_on.entry(node.clone()).or_default() += usize::from(job.overwrite().is_none());
+                    take_slot(&mut slots, node, &job);
                     self.check_running(conn, &job, node, observed).await?
                 }
                 None => match restore_obstacle(conn, &job, observed).await? {
@@ -167,12 +178,22 @@ impl Dispatcher {
         }
         let queued = backup::ready_jobs(conn, &self.cursor, QUEUE_PAGE).await?;
         let last = queued.last().filter(|_| queued.len() as u64 == QUEUE_PAGE);
+        let after = self.cursor.parse::<Uuid>().ok();
+        self.waits
+            .retain(|id, _| Some(*id) <= after || last.is_some_and(|last| *id > last.id));
         self.cursor = last.map_or_default(|job| job.id.to_string());
         self.long_queue = last.map(|_| now);
-        let (mut started, mut catalogue_job) = (BTreeSet::new(), None);
+        let (mut started, mut catalogue_jobs) = (BTreeSet::new(), Vec::new());
         for job in queued {
             if matches!(job.task, JobTask::Backup(_)) && job.backup.volume == CATALOGUE_VOLUME {
-                catalogue_job.get_or_insert(job);
+                self.waits.insert(
+                    job.id,
+                    format!(
+                        "the leader is uploading a catalogue backup to remote {}",
+                        job.remote
+                    ),
+                );
+                catalogue_jobs.push(job);
                 continue;
             }
             // The query sees a job's effect on the others of its volume only in the next pass.
@@ -184,11 +205,11 @@ impl Dispatcher {
                     .overwrite_node(conn, (job.id, task), observed, now)
                     .await?
                     .map_err(Failure::Final),
-                None => self.choose_node(conn, &job, observed, &jobs_on).await?,
+                None => self.choose_node(conn, &job, observed, &slots).await?,
             };
             match chosen {
                 Ok(Some(node)) => {
-                    *jobs_on.entry(node.clone()).or_default() += usize::from(job.overwrite().is_none());
+                    take_slot(&mut slots, &node, &job);
                     started.insert(job.backup.volume.clone());
                     actions.push(assign(&job, Some(node)));
                 }
@@ -196,7 +217,7 @@ impl Dispatcher {
                 Err(failure) => actions.push(finish(conn, &job, Err(failure)).await?),
             }
         }
-        Ok((actions, catalogue_job))
+        Ok((actions, catalogue_jobs))
     }
 
     async fn check_running(
@@ -274,15 +295,19 @@ impl Dispatcher {
 
     /// Chooses the least busy node for a job. Returns `None` if the job must wait, or the reason why it fails.
     async fn choose_node(
-        &self,
+        &mut self,
         conn: &mut SqliteConnection,
         job: &Job,
         observed: &Observations,
-        jobs_on: &BTreeMap<String, usize>,
+        slots: &Slots,
     ) -> sqlx::Result<Result<Option<String>, Failure>> {
         let mut nodes = match candidates(conn, job, observed).await? {
             Ok(Some(nodes)) => nodes,
-            other => return Ok(other.map(|_| None)),
+            Ok(None) => {
+                self.waits.insert(job.id, "waiting for its snapshot".to_owned());
+                return Ok(Ok(None));
+            }
+            Err(failure) => return Ok(Err(failure)),
         };
         let failed = self.failed_on.get(&job.id);
         nodes.retain(|node| failed.is_none_or(|failed| failed.iter().all(|(other, _)| other != node)));
@@ -299,9 +324,28 @@ impl Dispatcher {
                 },
             )));
         }
-        let load = |node: &String| jobs_on.get(node).copied().unwrap_or(0);
-        nodes.retain(|node| observed.node(node).is_some() && load(node) < MAX_JOBS_PER_NODE);
-        Ok(Ok(nodes.into_iter().min_by_key(load)))
+        nodes.retain(|node| observed.node(node).is_some());
+        let remotes = |node: &String| slots.get(node).map_or_default(Vec::as_slice);
+        let has_slot = |node: &&String| {
+            let same = remotes(node)
+                .iter()
+                .filter(|remote| **remote == job.remote)
+                .count();
+            same == 0 || same < MAX_JOBS_PER_REMOTE && remotes(node).len() < MAX_JOBS_PER_NODE
+        };
+        let chosen = nodes
+            .iter()
+            .filter(has_slot)
+            .min_by_key(|node| remotes(node).len());
+        if chosen.is_none() {
+            let reason = if nodes.is_empty() {
+                "waiting for a storage node: those that could run it are offline".to_owned()
+            } else {
+                format!("waiting for the running jobs of remote {}", job.remote)
+            };
+            self.waits.insert(job.id, reason);
+        }
+        Ok(Ok(chosen.cloned()))
     }
 }
 

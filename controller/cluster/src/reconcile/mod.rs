@@ -28,8 +28,10 @@ mod pacing;
 mod pending_changes;
 mod pool_disks;
 mod primary_follows_use;
+mod reachability;
 mod rebalance;
 mod recovery;
+mod refusals;
 mod removals;
 mod repair_events;
 mod restores;
@@ -90,6 +92,7 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
             Box::new(scrubs::DueScrubs),
             Box::new(node_expiry::NodeExpiry),
             Box::new(pool_disks::PoolDisks),
+            Box::new(refusals::RefusedPeers::default()),
             Box::new(trash::TrashExpiry::new()),
             Box::new(index_reload::IndexReload::default()),
         ],
@@ -108,5 +111,7 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
         ))],
         // Initiators wait for a failover.
         vec![Box::new(targets::Targets::default())],
+        // A follower may hang.
+        vec![Box::new(reachability::Reachability::default())],
     ]
 }

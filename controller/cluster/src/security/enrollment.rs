@@ -285,6 +285,16 @@ impl Members for Service {
         Ok(Response::new(proto::LevelReply { newest, version }))
     }
 
+    async fn reach(
+        &self,
+        request: Request<proto::ReachRequest>,
+    ) -> Result<Response<proto::ReachReply>, Status> {
+        let leader = Caller::require(&request, Role::Controller)?;
+        Ok(Response::new(
+            crate::reach::answer(&self.cluster, &leader.name).await,
+        ))
+    }
+
     async fn space(
         &self,
         request: Request<proto::SpaceRequest>,

@@ -15,15 +15,17 @@ use stor_catalogue::{Action, Kind, Object, Rejected};
 use stor_decisions::observed::LOST_AFTER;
 use stor_decisions::observed::duplicates::Machine;
 use stor_host::release::TooOld;
-use stor_pki::{Identity, KeyId};
+use stor_pki::{Identity, KeyId, Refusal};
 use stor_proto::Features;
 use stor_proto::satellite::Hello;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::wire;
 use crate::cluster::{Claim, Cluster, Outgoing, ProbeResult, error_status};
 use crate::security::enrollment;
 
+/// Version of the session protocol.
+const PROTOCOL: u32 = 1;
 /// A session that has missed three heartbeats may be replaced.
 const SESSION_SILENCE_LIMIT: Duration = Duration::from_secs(3);
 /// How long to wait for the response to a probe.
@@ -46,7 +48,19 @@ pub(super) async fn admit<'a>(
     peer: &Peer,
     out: &Outgoing,
 ) -> Result<(Node, Claim<'a>), Status> {
-    let node = hello.node.as_str();
+    let (node, who) = (hello.node.as_str(), &peer.who);
+    if hello.protocol != PROTOCOL {
+        return Err(Status::failed_precondition(format!(
+            "the satellite uses protocol {}, but this controller uses protocol {PROTOCOL}; install the \
+             same version on both",
+            hello.protocol
+        )));
+    }
+    if who.name != node {
+        return Err(Status::permission_denied(format!(
+            "{who} is not authorized to act as node {node}"
+        )));
+    }
     let permit = tokio::select! {
         permit = cluster.sessions.admissions.0.acquire() => permit,
         () = out.closed() => return Err(Status::unavailable("the satellite stopped waiting for its admission")),
@@ -95,6 +109,32 @@ pub(super) async fn admit<'a>(
     record(cluster, &row, registration).await?;
     duplicates.admit(node, machine);
     Ok((row, claim))
+}
+
+/// Remembers why a node was refused, unless a later attempt will succeed by itself or another check reports it.
+pub(super) fn record_outcome(cluster: &Cluster, peer: &Peer, error: Option<&Status>) {
+    let refusals = cluster.credentials.trust.refusals();
+    let Some(status) = error else {
+        return refusals.clear(&peer.who);
+    };
+    if cluster.is_leader()
+        && matches!(
+            status.code(),
+            Code::FailedPrecondition | Code::PermissionDenied | Code::ResourceExhausted
+        )
+    {
+        let message = status.message();
+        let (reason, remedy) = message
+            .split_once("; ")
+            .unwrap_or((message, "check the settings and the log of its satellite"));
+        refusals.record(
+            &peer.who,
+            Refusal {
+                reason: reason.to_owned(),
+                remedy: remedy.to_owned(),
+            },
+        );
+    }
 }
 
 /// The node's row, and how long the node has been silent.

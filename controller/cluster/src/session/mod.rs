@@ -56,8 +56,6 @@ use crate::cluster::{Claim, Cluster, Liveness, Outgoing, error_status, https, no
 use stor_catalogue::recovery::{self, Timeline};
 use stor_host::log_limit::SharedLogLimiter;
 
-/// Version of the session protocol.
-const PROTOCOL: u32 = 1;
 /// Capacity of the send queue for one satellite. Desired states are coalesced, so only responses accumulate.
 const SEND_QUEUE_CAPACITY: usize = 64;
 /// A satellite that does not send its hello, or does not accept a message, within this time is disconnected.
@@ -86,6 +84,9 @@ impl Satellites for Service {
         &self,
         request: Request<Streaming<FromSatellite>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
+        if let Ok(node) = Caller::require(&request, Role::Node) {
+            self.cluster.callers.record(&node.name);
+        }
         if !self.cluster.is_leader() {
             return Err(not_leader(&self.cluster));
         }
@@ -147,22 +148,9 @@ async fn run(
         Some(Err(status)) => return Err(status),
         None => return Ok(()),
     };
-    if hello.protocol != PROTOCOL {
-        let message = format!(
-            "the satellite uses protocol {}, but this controller uses protocol {PROTOCOL}; install the \
-             same version on both",
-            hello.protocol
-        );
-        return Err(Status::failed_precondition(message));
-    }
-    let Peer { who, key, .. } = peer;
-    if who.name != hello.node {
-        return Err(Status::permission_denied(format!(
-            "{who} is not authorized to act as node {}",
-            hello.node
-        )));
-    }
-    let (row, mut claim) = admission::admit(cluster, &hello, peer, out).await?;
+    let admitted = admission::admit(cluster, &hello, peer, out).await;
+    admission::record_outcome(cluster, peer, admitted.as_ref().err());
+    let (row, mut claim) = admitted?;
     tracing::info!(node = %hello.node, version = %hello.version, "satellite connected");
     let mut features = Features::shared_with(hello.features);
     if row.tenant.is_some() {
@@ -183,7 +171,7 @@ async fn run(
         requests: RequestLimit::new(row.tenant.is_some()),
         stuck: CancellationToken::new(),
     };
-    session.serve(incoming, key, &mut claim).await
+    session.serve(incoming, &peer.key, &mut claim).await
 }
 
 /// Loads the catalogue's timeline. It never changes while a controller runs, because a restore creates a new

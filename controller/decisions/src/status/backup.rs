@@ -9,6 +9,9 @@ use stor_catalogue::{backup as row, remote};
 use super::check::check;
 use crate::observed::Observations;
 
+/// A job that has been queued for this long says what it waits for.
+const EXPLAIN_AFTER: jiff::SignedDuration = jiff::SignedDuration::from_secs(5);
+
 /// Builds the API object of a remote, without its secrets. A tenant sees neither its location nor other tenants.
 pub fn remote(row: &remote::Remote, tenant: Option<&str>) -> Remote {
     let settings = &row.spec.settings;
@@ -91,6 +94,10 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
         }
         Task::Backup(_) | Task::Verify(_) | Task::Delete(_) => {}
     }
+    let has_waited = row
+        .created
+        .timestamp()
+        .is_some_and(|at| jiff::Timestamp::now().duration_since(at) >= EXPLAIN_AFTER);
     (job.remote, job.created) = (row.remote, row.created.to_string());
     (job.volume, job.name, job.tenant) = (row.backup.volume, row.backup.name, row.backup.tenant);
     job.nodes.extend(row.node.clone());
@@ -127,6 +134,9 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
             job.state = BackupJobState::Running;
         } else if job.in_place {
             job.reason = Some("waiting for the snapshot, the resize or the engine of the volume".to_owned());
+        } else if job.target.is_none() && has_waited {
+            let earlier = || "waiting for other jobs of its volume or its schedule".to_owned();
+            job.reason = Some(observed.job_waits.get(&row.id).map_or_else(earlier, Clone::clone));
         }
     }
     if tenant.is_some() {

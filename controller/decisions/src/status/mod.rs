@@ -17,6 +17,7 @@ mod node;
 mod overload;
 mod pools;
 mod recovery;
+mod refusals;
 mod schedules;
 mod scrubs;
 mod snapshot;

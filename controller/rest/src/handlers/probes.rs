@@ -22,14 +22,17 @@ pub(crate) async fn alive() -> &'static str {
     responses((status = 200, body = String, content_type = "text/plain"),
         (status = 503, body = String, content_type = "text/plain", description = "The reason why the controller is not ready")))]
 pub(crate) async fn ready(State(proxy): State<Arc<LeaderProxy>>) -> Response {
-    if let Some(failure) = proxy.no_quorum().await {
-        return (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", failure.title())).into_response();
-    }
-    if proxy.cluster.raft.has_live_leader() {
-        "ok\n".into_response()
-    } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "no contact with a leader\n").into_response()
-    }
+    let problem = match proxy.no_quorum().await {
+        Some(failure) => failure.title().to_owned(),
+        None if proxy.cluster.raft.has_live_leader() => return "ok\n".into_response(),
+        None => "no contact with a leader".to_owned(),
+    };
+    let refusals = proxy
+        .cluster
+        .refused_controllers()
+        .map(|(who, refusal)| format!("{who}: {}; {}\n", refusal.reason, refusal.remedy));
+    let lines: String = [problem + "\n"].into_iter().chain(refusals).collect();
+    (StatusCode::SERVICE_UNAVAILABLE, lines).into_response()
 }
 
 /// The serialized OpenAPI document, which never changes.

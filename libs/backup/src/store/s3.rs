@@ -269,7 +269,7 @@ impl S3 {
         (is_word && !self.secrets.iter().any(|secret| code.contains(secret))).then(|| code.to_owned())
     }
 
-    fn classify(&self, action: &str, key: &str, error: &object_store::Error) -> Error {
+    pub(crate) fn classify(&self, action: &str, key: &str, error: &object_store::Error) -> Error {
         let failed = |kind, reason: &str| {
             Error::new(
                 kind,
@@ -280,6 +280,17 @@ impl S3 {
         if status(error) == Some(407) || root_cause(error).contains("proxy authorization required") {
             return failed(ErrorKind::Denied, "the proxy denies access (HTTP 407)")
                 .with_remedy("check the user and the password in the URL of the proxy");
+        }
+        if METADATA_PATHS.iter().any(|path| error.to_string().contains(path)) {
+            let (kind, reason) = match status(error) {
+                Some(status @ 400..500) => (ErrorKind::Denied, format!("HTTP {status}")),
+                _ => (ErrorKind::Unavailable, root_cause(error)),
+            };
+            return failed(
+                kind,
+                &format!("the instance metadata service gives no credentials ({reason})"),
+            )
+            .with_remedy("attach an IAM role to each storage node, or give the remote an access key");
         }
         if let Some((code, kind, reason)) = CODES.iter().find(|(code, ..)| has_code(error, code)) {
             return failed(*kind, &format!("{reason} ({code})"));
@@ -323,6 +334,9 @@ impl S3 {
         )
     }
 }
+
+/// The paths that are requested from the instance metadata service.
+const METADATA_PATHS: [&str; 2] = ["/latest/api/token", "/latest/meta-data/iam/"];
 
 fn is_unsupported(error: &object_store::Error) -> bool {
     status(error) == Some(501) || has_code(error, "NotImplemented")

@@ -342,3 +342,19 @@ async fn instance_credentials_bypass_the_proxy() {
         3
     );
 }
+
+#[tokio::test]
+async fn instance_without_a_role_is_not_taken_for_a_missing_bucket() {
+    let (mut settings, _requests) = serve(vec![(200, "token".to_owned()), (404, String::new())]).await;
+    settings.credentials = Some(Credentials::Instance);
+    let store = S3::new(&settings, "bucket".to_owned(), &[], Patience::Interactive).unwrap();
+    let client = store
+        .builder
+        .clone()
+        .with_metadata_endpoint(settings.endpoint.unwrap())
+        .build()
+        .unwrap();
+    let error = store.classify("delete", "key", &client.delete(&"key".into()).await.unwrap_err());
+    assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
+    assert!(error.remedy().contains("IAM role"), "{error}");
+}

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::io::{self, Read as _};
-use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
@@ -346,9 +345,8 @@ impl Thread {
             let Some(text) = self.received.get(4..4 + length) else {
                 break;
             };
-            let mut message = ToEngine::from_json(text).map_err(io::Error::other)?;
-            if let ToEngine::Configure(config) = &mut message {
-                resolve(config);
+            let message = ToEngine::from_json(text).map_err(io::Error::other)?;
+            if let ToEngine::Configure(config) = &message {
                 self.reload_credentials(Some(config));
             }
             self.received.drain(..4 + length);
@@ -398,22 +396,6 @@ impl Thread {
 
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
-    }
-}
-
-/// Resolves the replicas' host names. Runs on the control thread so that a slow DNS server cannot block I/O.
-/// A name that does not resolve is left unchanged, and that replica is unreachable until the next
-/// configuration.
-fn resolve(config: &mut Config) {
-    for (replica, address) in &mut config.addresses {
-        if address.parse::<SocketAddr>().is_ok() {
-            continue;
-        }
-        match address.to_socket_addrs().map(|mut found| found.next()) {
-            Ok(Some(found)) => *address = found.to_string(),
-            Ok(None) => tracing::warn!(%replica, address, "the replica's host name resolves to no address"),
-            Err(error) => tracing::warn!(%replica, address, %error, "cannot resolve the replica's host name"),
-        }
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use stor_device::{BufPool, Completion, Reactor, clock};
 use stor_host::log_limit::LogLimiter;
 use stor_replication::body::Body;
-use stor_replication::engine::{Command, Engine, Event, IoError, Request, Start, State};
+use stor_replication::engine::{Command, Engine, Event, IoError, LinkId, Request, Start, State};
 use stor_replication::ids::{IoId, ReplicaId};
 use stor_replication::time::Time;
 use stor_replication::wire::Kind;
@@ -31,6 +31,8 @@ use super::{Args, EngineError};
 
 /// Interval between counter reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the engine looks for the answer while a replica's host name has never resolved.
+const LOOKUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) const KIND_MASK: u64 = 0xff << 56;
 pub(super) const CONNECT: u64 = 1 << 56;
@@ -65,6 +67,8 @@ pub(super) struct EventLoop {
     pub(super) links: FastMap<u64, Link>,
     /// Why the last connection to each replica failed.
     pub(super) link_errors: FastMap<ReplicaId, String>,
+    /// The attempts to connect that wait for the first lookup of a host name.
+    pub(super) unresolved: Vec<(ReplicaId, LinkId)>,
     /// Replica connections with data to send.
     pub(super) links_to_flush: Vec<u64>,
     pub(super) frontend: Box<dyn Frontend>,
@@ -132,6 +136,7 @@ impl EventLoop {
             parts: Vec::new(),
             links: FastMap::default(),
             link_errors: FastMap::default(),
+            unresolved: Vec::new(),
             links_to_flush: Vec::new(),
             frontend,
             arrivals: Arrivals::default(),
@@ -189,6 +194,11 @@ impl EventLoop {
             let next = self.frontend.deadline().map_or(next, |at| at.min(next));
             let resume_at = self.requests.throttled_until().filter(|_| self.paused);
             let next = resume_at.map_or(next, |at| at.min(next));
+            let next = if self.unresolved.is_empty() {
+                next
+            } else {
+                next.min(now() + LOOKUP_POLL_INTERVAL)
+            };
             self.reactor.set_max_poll(self.config.max_poll);
             self.reactor.set_queue_depth(self.requests.depth());
             self.reactor
@@ -200,6 +210,7 @@ impl EventLoop {
             while let Some(message) = self.agent.take() {
                 self.on_agent_message(message);
             }
+            self.connect_resolved();
             self.maintain_relays();
             self.poll_promotion();
             if now() >= self.engine.deadline() {

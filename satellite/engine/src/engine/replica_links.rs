@@ -1,8 +1,9 @@
 //! The engine's connections to replicas: a unix socket to its own node, and TCP to the others.
 
-use std::net::SocketAddr;
+use std::io;
 
 use stor_device::{Completion, Fd};
+use stor_host::lookup;
 use stor_replication::body::Body;
 use stor_replication::engine::{Event, LinkId};
 use stor_replication::ids::ReplicaId;
@@ -46,15 +47,27 @@ impl EventLoop {
     }
 
     fn connect_tcp(&mut self, replica: ReplicaId, link: LinkId) -> Option<Fd> {
-        let address = self.address_of(replica);
-        // Host names were resolved when the configuration arrived.
-        let Some(address) = address.and_then(|address| address.parse::<SocketAddr>().ok()) else {
-            self.link_errors
-                .insert(replica, "the address is unknown or cannot be resolved".to_owned());
-            tracing::debug!(%replica, link = link.0, "the address of the replica's node is unknown");
-            return None;
-        };
-        Some(self.reactor.connect(address, CONNECT | link.0))
+        let found = self
+            .address_of(replica)
+            .map_or(Err(io::Error::other("the address is unknown")), lookup::known);
+        match found {
+            Ok(addresses) => Some(self.reactor.connect(*addresses.first()?, CONNECT | link.0)),
+            Err(error) => {
+                if error.kind() == io::ErrorKind::WouldBlock {
+                    self.unresolved.push((replica, link));
+                }
+                tracing::debug!(%replica, link = link.0, %error, "cannot connect to a replica");
+                self.link_errors.insert(replica, error.to_string());
+                None
+            }
+        }
+    }
+
+    /// Continues the attempts that wait for the first lookup of a host name.
+    pub(super) fn connect_resolved(&mut self) {
+        for (replica, link) in std::mem::take(&mut self.unresolved) {
+            self.connect(replica, link);
+        }
     }
 
     pub(super) fn connected(&mut self, id: u64, completion: Completion) {
@@ -140,6 +153,7 @@ impl EventLoop {
 
     /// Closes a connection that the state machine has abandoned.
     pub(super) fn disconnect(&mut self, id: LinkId) {
+        self.unresolved.retain(|(_, link)| *link != id);
         let Some(link) = self.links.remove(&id.0) else {
             return;
         };

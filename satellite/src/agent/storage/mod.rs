@@ -313,6 +313,7 @@ impl Storage {
         let Some(slot) = self.pools.get_mut(&done.pool).filter(|slot| slot.id == done.slot) else {
             return Ok(());
         };
+        let awaits_closing = done.worker.awaits_closing();
         slot.worker = Some(done.worker);
         let rerun = std::mem::take(&mut slot.rerun);
         let report = match done.outcome {
@@ -374,6 +375,10 @@ impl Storage {
         let pool_changed = slot.record_result(report.clone(), &scope, &self.desired);
         if pool_changed {
             self.activate_all();
+        }
+        if awaits_closing {
+            self.close_replicas(&done.pool);
+            self.serve();
         }
         let mut written = Ok(());
         if let Ok(report) = &report {

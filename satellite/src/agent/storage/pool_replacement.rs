@@ -26,12 +26,21 @@ impl Storage {
             }
             tracing::warn!(pool = name, "abandoned the pool's previous storage");
             self.pools.remove(&name);
-            let replicas = self.desired.replicas.iter();
-            for (key, _) in replicas.filter(|(_, replica)| replica.pool == name) {
-                if self.specs.remove(key).is_some() {
-                    self.abandoned.insert(*key);
-                    self.unsent.insert(*key);
-                }
+            self.close_replicas(&name);
+        }
+    }
+
+    /// Has the server close a pool's replicas. None is opened again before that has happened.
+    pub(super) fn close_replicas(&mut self, pool: &str) {
+        for (key, _) in self
+            .desired
+            .replicas
+            .iter()
+            .filter(|(_, replica)| replica.pool == pool)
+        {
+            if self.specs.remove(key).is_some() {
+                self.abandoned.insert(*key);
+                self.unsent.insert(*key);
             }
         }
     }

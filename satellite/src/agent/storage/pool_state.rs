@@ -42,6 +42,7 @@ const MAX_PROBE_THREADS: usize = 8;
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) spec: PoolSpec,
+    lvm: Lvm,
     /// Distinguishes this pool's jobs from jobs on abandoned storage, which may finish at any later time.
     pub(super) id: Uuid,
     /// `None` while a job is using the worker.
@@ -77,6 +78,7 @@ impl Slot {
     pub(super) fn new(spec: PoolSpec, lvm: &Lvm) -> Self {
         Self {
             spec,
+            lvm: lvm.clone(),
             id: Uuid::new_v4(),
             worker: Some(PoolWorker::new(lvm.clone())),
             job_started: Instant::now(),
@@ -194,18 +196,22 @@ impl Slot {
 
     /// Returns the thin pool whose activation the job is waiting for, if the job has been running for a long
     /// time.
-    pub(super) fn activating_pool(&self, lvm: &Lvm) -> Option<String> {
+    pub(super) fn activating_pool(&self) -> Option<String> {
         match &self.spec.kind {
             Kind::Thin(thin) if self.worker.is_none() && self.job_started.elapsed() >= JOB_TIMEOUT => {
-                lvm.activating_pool(&thin.group)
+                self.lvm.activating_pool(&thin.group)
             }
             Kind::File | Kind::Thin(_) => None,
         }
     }
 
-    /// Returns how long the job has been running, if that exceeds the job timeout.
+    /// Returns how long the job has been running without progress, if that exceeds the job timeout.
     pub(super) fn hung_for(&self) -> Option<Duration> {
-        let elapsed = self.job_started.elapsed();
+        let idle = match &self.spec.kind {
+            Kind::Thin(thin) => self.lvm.since_progress(&thin.group),
+            Kind::File => None,
+        };
+        let elapsed = self.job_started.elapsed().min(idle.unwrap_or(Duration::MAX));
         if self.worker.is_some() || elapsed < JOB_TIMEOUT {
             return None;
         }

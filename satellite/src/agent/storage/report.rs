@@ -95,7 +95,7 @@ impl Storage {
                     }
                     None => {}
                 }
-                if let Some(reason) = self.stall_reason(slot) {
+                if let Some(reason) = Self::stall_reason(slot) {
                     status.error = reason;
                     status.storage_failed = true;
                 }
@@ -115,8 +115,8 @@ impl Storage {
     }
 
     /// Describes what the pool's job is waiting for, if it has been running for too long.
-    fn stall_reason(&self, slot: &Slot) -> Option<String> {
-        if let Some(pool) = slot.activating_pool(&self.lvm) {
+    fn stall_reason(slot: &Slot) -> Option<String> {
+        if let Some(pool) = slot.activating_pool() {
             return Some(CommandError::Activating { pool }.to_string());
         }
         let seconds = slot.hung_for()?.as_secs();
@@ -133,7 +133,7 @@ impl Storage {
             let error = || slot.last.as_ref()?.as_ref().err().cloned();
             Some(proto::LeftPool {
                 name: name.clone(),
-                error: self.stall_reason(slot).or_else(error)?,
+                error: Self::stall_reason(slot).or_else(error)?,
             })
         });
         failed.collect()

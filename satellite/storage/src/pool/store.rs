@@ -219,11 +219,11 @@ impl ReplicaStore {
         }
     }
 
-    /// Tests a file pool's disk with a write. A thin pool always passes, because the kernel reports its state.
-    pub fn write_test(&self) -> Result<(), PoolError> {
+    /// Tests a file pool's disk with a write, and a thin pool's with reads. The kernel reports whether that can write.
+    pub fn io_test(&self) -> Result<(), PoolError> {
         match &self.0 {
             Location::Directory(path) => checks::write_test(path),
-            Location::Thin(_) => Ok(()),
+            Location::Thin(store) => Ok(store.read_test()?),
         }
     }
 

@@ -21,6 +21,11 @@ const TERM_TIMEOUT: Duration = Duration::from_secs(5);
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial and maximum interval for polling the exit status. The interval doubles each time.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
+/// A program is at work once it has slept or been preempted this many times. One that waits for a lock or for a hung disk
+/// does neither.
+const MIN_WORK_SWITCHES: u64 = 20;
+/// The limit for a program that is at work.
+const WORK_TIMEOUT: Duration = Duration::from_hours(12);
 /// Maximum output captured from a command. A report of 64 Ki volumes needs 30 MiB.
 const MAX_OUTPUT_BYTES: u64 = 64 << 20;
 /// Maximum number of stderr characters included in an error.
@@ -98,12 +103,31 @@ pub fn run(program: &Path, arguments: &[&str], timeout: Duration) -> Result<Vec<
     stream(program, arguments, timeout, capture).map(Option::unwrap_or_default)
 }
 
+/// Like [`run`], but `timeout` starts again, and `on_progress` is called, whenever the program is seen at work.
+pub fn run_while_working(
+    program: &Path,
+    arguments: &[&str],
+    timeout: Duration,
+    on_progress: &dyn Fn(),
+) -> Result<Vec<u8>, CommandError> {
+    supervise(program, arguments, (timeout, Some(on_progress)), capture).map(Option::unwrap_or_default)
+}
+
 /// Like [`run`], but passes the standard output to `read` on a separate thread while the program runs.
 /// Returns `None` if `read` does not finish soon after the program.
 pub fn stream<T: Send + 'static>(
     program: &Path,
     arguments: &[&str],
     timeout: Duration,
+    read: impl FnOnce(ChildStdout) -> T + Send + 'static,
+) -> Result<Option<T>, CommandError> {
+    supervise(program, arguments, (timeout, None), read)
+}
+
+fn supervise<T: Send + 'static>(
+    program: &Path,
+    arguments: &[&str],
+    (timeout, on_progress): (Duration, Option<&dyn Fn()>),
     read: impl FnOnce(ChildStdout) -> T + Send + 'static,
 ) -> Result<Option<T>, CommandError> {
     let start = |source| CommandError::Start {
@@ -123,7 +147,7 @@ pub fn stream<T: Send + 'static>(
         .map_err(start)?;
     let stdout = spawn_reader(child.stdout.take(), read).map_err(start)?;
     let stderr = spawn_reader(child.stderr.take(), capture).map_err(start)?;
-    let Some(status) = wait(&mut child, timeout).map_err(start)? else {
+    let Some(status) = wait(&mut child, timeout, on_progress).map_err(start)? else {
         terminate(child);
         return Err(CommandError::Timeout {
             command: command_line(program, arguments),
@@ -162,12 +186,32 @@ fn capture(pipe: impl Read) -> Vec<u8> {
     bytes
 }
 
-fn wait(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
-    let deadline = Instant::now() + timeout;
-    let mut interval = POLL_INTERVAL.0;
+/// The number of context switches of a process. Each disk request that it waits for causes one.
+fn context_switches(child: &Child) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap_or_default();
+    let counts = status
+        .lines()
+        .filter_map(|line| line.split_once("ctxt_switches:")?.1.trim().parse::<u64>().ok());
+    counts.sum()
+}
+
+fn wait(
+    child: &mut Child,
+    timeout: Duration,
+    on_progress: Option<&dyn Fn()>,
+) -> io::Result<Option<ExitStatus>> {
+    let started = Instant::now();
+    let (mut deadline, mut interval, mut switches) = (started + timeout, POLL_INTERVAL.0, 0);
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
+        }
+        if let Some(on_progress) = on_progress.filter(|_| started.elapsed() < WORK_TIMEOUT)
+            && let now = context_switches(child)
+            && now >= switches + MIN_WORK_SWITCHES
+        {
+            (deadline, switches) = (Instant::now() + timeout, now);
+            on_progress();
         }
         if Instant::now() >= deadline {
             return Ok(None);
@@ -186,7 +230,7 @@ fn terminate(mut child: Child) {
         {
             tracing::debug!(%error, "the timed-out command has already exited");
         }
-        if matches!(wait(&mut child, grace_period), Ok(Some(_))) {
+        if matches!(wait(&mut child, grace_period, None), Ok(Some(_))) {
             return;
         }
     }
@@ -245,6 +289,21 @@ mod tests {
         assert!(text.ends_with("(exit status: 5): two; three"), "{text}");
         let error = run(Path::new("/nowhere/lvm"), &[], TIMEOUT).unwrap_err();
         assert!(error.to_string().contains("install it"), "{error}");
+    }
+
+    #[test]
+    fn only_a_program_at_work_outlasts_its_timeout() {
+        let (timeout, directory) = (Duration::from_secs(1), tempfile::TempDir::new().unwrap());
+        let (started, stop) = (Instant::now(), directory.path().join("stop"));
+        let on_progress = || {
+            if started.elapsed() > 2 * timeout {
+                std::fs::write(&stop, "").unwrap();
+            }
+        };
+        let shell =
+            |script: &str| run_while_working(Path::new("/bin/sh"), &["-c", script], timeout, &on_progress);
+        shell(&format!("until [ -e {} ]; do sleep 0; done", stop.display())).unwrap();
+        std::assert_matches!(shell("sleep 1000"), Err(CommandError::Timeout { .. }));
     }
 
     #[test]

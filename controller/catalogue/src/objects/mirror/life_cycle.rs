@@ -8,6 +8,7 @@ use stor_replication::ids::VolumeId;
 use super::{CreateMirror, MAX_MIRRORS, Mirror};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, query, statements};
+use crate::feature_version::NAMED_CAUSES;
 use crate::objects::mirror;
 use crate::objects::snapshot::{self, Snapshot, SnapshotFilter, SnapshotPhase};
 use crate::objects::volume::{self, Volume, VolumeFilter};
@@ -106,6 +107,13 @@ impl Apply<'_> {
         let volume = self.volume_named(name).await?.ok_or_else(missing)?;
         let found = mirror::of(self.conn, volume.row.volume).await?;
         let mirror = found.filter(|one| !one.is_deleted).ok_or_else(missing)?;
+        if !mirror.is_demoting() && mirror.handover().is_some() && self.feature_version >= NAMED_CAUSES {
+            return Err(volume.object().wrong_state(format!(
+                "was demoted, and has not received a backup from its new primary; run `storctl mirror promote {name}` in one \
+                 cluster, and if that is another one, `storctl backup create {name} --remote {}` there",
+                mirror.remote
+            )));
+        }
         // The final backup promises that the volume is not written again.
         if mirror.is_demoting() || mirror.handover().is_some() {
             return Err(volume.object().wrong_state(format!(

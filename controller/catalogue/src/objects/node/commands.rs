@@ -124,6 +124,17 @@ pub struct NodeConnection {
     pub online: bool,
 }
 
+/// The arguments of [`crate::Action::PeerRefused`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeerRefused {
+    /// A node or a controller.
+    pub kind: crate::Kind,
+    /// Its name.
+    pub name: String,
+    /// The reason and the remedy.
+    pub message: String,
+}
+
 /// The arguments of [`crate::Action::EvacuateNode`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EvacuateNode {

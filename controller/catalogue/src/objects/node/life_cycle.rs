@@ -233,6 +233,14 @@ impl Apply<'_> {
         }
         Ok(Outcome::Changed)
     }
+
+    pub(crate) async fn peer_refused(&mut self, args: &node::PeerRefused) -> ApplyResult {
+        if !self.dry_run {
+            self.warn("peer-refused", &Object::new(args.kind, &args.name), &args.message)
+                .await?;
+        }
+        Ok(Outcome::Changed)
+    }
 }
 
 /// Describes how an existing node differs from a repeated registration. Only the requested properties are

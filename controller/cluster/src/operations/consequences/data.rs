@@ -215,6 +215,7 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -
         | Action::ExpireNode(_)
         | Action::NodeReported(_)
         | Action::NodeConnection(_)
+        | Action::PeerRefused(_)
         | Action::CordonNode(_)
         | Action::ChangePool(_)
         | Action::PoolsObserved(_)

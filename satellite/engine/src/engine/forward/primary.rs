@@ -8,10 +8,10 @@
 //! completed ones.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use stor_device::{Completion, Fd};
+use stor_host::lookup;
 use stor_replication::body::Body;
 use stor_replication::engine::{IoError, Request, State};
 use stor_replication::extents::{self, Extent, MAX_RANGE};
@@ -139,9 +139,7 @@ impl EventLoop {
         if !self.forwarding.secondaries.is_empty() {
             for (replica, address) in &self.config.addresses {
                 let member = self.engine.row().replicas.get(replica);
-                if let (Some(member), Ok(address)) = (member, address.parse::<SocketAddr>()) {
-                    desired.insert(member.node.clone(), address);
-                }
+                desired.extend(member.map(|member| (member.node.clone(), address.clone())));
             }
         }
         let relays = self.forwarding.relays.iter_mut();
@@ -179,6 +177,9 @@ impl EventLoop {
             if connected || early {
                 continue;
             }
+            let Some(&address) = lookup::known(&address).ok().as_deref().and_then(<[_]>::first) else {
+                continue;
+            };
             self.forwarding.next += 1;
             let id = self.forwarding.next;
             let fd = self.reactor.connect(address, RELAY_CONNECT | id);

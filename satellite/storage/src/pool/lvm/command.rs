@@ -20,11 +20,11 @@ use super::filter;
 use super::metadata_snapshot::{self, METADATA_SCAN_TIMEOUT};
 use super::report::{self, Lv};
 use super::report_cache::ReportCache;
-use crate::pool::subprocess::{CommandError, command_line, run};
+use crate::pool::subprocess::{CommandError, command_line, run, run_while_working};
 
 /// Timeout for a report. A report takes seconds on a busy machine, unless a disk hangs.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for a change, which may have to wait while another process changes the volume group.
+/// Timeout for a change that does no work. It may have to wait while another process changes the volume group.
 const CHANGE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Timeout for activating a thin pool. LVM first checks all of the pool's metadata, which takes up to half an
@@ -122,14 +122,17 @@ impl Lvm {
         Ok(HOST_CONFIG.get_or_init(|| host_config))
     }
 
-    /// Returns the options that every command gets.
-    fn options(&self) -> Result<Vec<String>, CommandError> {
+    /// Returns the options that every command gets, for one with these `arguments`.
+    fn options(&self, arguments: &[&str]) -> Result<Vec<String>, CommandError> {
         let host_config = self.host_config()?;
         let filter = self
             .filter
             .clone()
             .unwrap_or_else(|| filter::setting(host_config));
-        let mut options = vec!["--config".to_owned(), config::text(host_config, &filter)];
+        let mut options = vec![
+            "--config".to_owned(),
+            config::text(host_config, &filter, arguments.contains(&"--use-policies")),
+        ];
         if host_config.knows_devices_files {
             // With a devices file, LVM would ignore the filter and miss the pools that the file lacks. Turning it off
             // in the configuration instead would make LVM 2.03.24 and later rename the host's file.
@@ -141,7 +144,8 @@ impl Lvm {
     /// Prepares an administrator's command, so that it sees the same devices as Stor's own.
     pub fn interactive(&self, command: &str, arguments: &[OsString]) -> Result<Command, CommandError> {
         let mut process = Command::new(&self.program);
-        process.arg(command).args(self.options()?).args(arguments);
+        let words: Vec<_> = arguments.iter().filter_map(|word| word.to_str()).collect();
+        process.arg(command).args(self.options(&words)?).args(arguments);
         process.env("DM_DISABLE_UDEV", "1");
         Ok(process)
     }
@@ -150,7 +154,7 @@ impl Lvm {
     pub(super) fn edit_devices_file(&self, option: &str, value: &str) -> Result<(), CommandError> {
         let host_config = self.host_config()?;
         let (config, file) = (
-            config::text(host_config, " use_devicesfile=1"),
+            config::text(host_config, " use_devicesfile=1", false),
             host_config.devices_file_name(),
         );
         let arguments = [
@@ -169,7 +173,7 @@ impl Lvm {
     /// Runs a report command with JSON output and sizes in bytes.
     pub fn report(&self, command: &str, arguments: &[&str]) -> Result<serde_json::Value, CommandError> {
         let mut all = vec![command, "--reportformat", "json", "--units", "b", "--nosuffix"];
-        let options = self.options()?;
+        let options = self.options(arguments)?;
         all.extend(options.iter().map(String::as_str));
         all.extend(arguments);
         let output = run(&self.program, &all, self.report_timeout)?;
@@ -227,6 +231,11 @@ impl Lvm {
         self.cache.activating_pool(group)
     }
 
+    /// How long ago a change of `group` was last seen at work.
+    pub fn since_progress(&self, group: &str) -> Option<Duration> {
+        self.cache.last_progress(group).map(|at| at.elapsed())
+    }
+
     fn change_within(
         &self,
         timeout: Duration,
@@ -234,7 +243,7 @@ impl Lvm {
         command: &str,
         arguments: &[&str],
     ) -> Result<(), CommandError> {
-        let options = self.options()?;
+        let options = self.options(arguments)?;
         let mut all = vec![command];
         all.extend(options.iter().map(String::as_str));
         // With `--yes`, these commands would overwrite a file system that was created after the disk was
@@ -246,7 +255,9 @@ impl Lvm {
         tracing::debug!(command = command_line(&self.program, &all), "lvm");
         failpoint::point(&format!("before-{command}"));
         self.cache.invalidate(group);
-        let result = run(&self.program, &all, timeout);
+        let result = run_while_working(&self.program, &all, timeout, &|| {
+            self.cache.record_progress(group);
+        });
         // A failed command may also have changed something.
         self.cache.invalidate(group);
         result?;

@@ -7,13 +7,16 @@ use std::path::PathBuf;
 /// * udev is disabled, so LVM creates the nodes in /dev itself. In a container it would wait for udev in
 ///   vain.
 /// * LVM does not scan inside volumes, and does not monitor pool usage because Stor does that itself.
+/// * The host's threshold for automatic extensions is off. Above it, LVM would refuse new volumes in a pool that Stor
+///   still has room in. Only `lvextend --use-policies` gets the host's value.
 /// * Metadata backups in /etc/lvm are disabled, because they make every command slower.
 /// * LVM runs at normal priority instead of -18, because replicas that get no CPU time to respond are treated
 ///   as failed.
 /// * Reports show flags as words, regardless of `lvm.conf`.
 /// * Errors go to standard error. From LVM 2.03.26, they would be part of a JSON report.
-const BASE_CONFIG: &str = "activation{udev_sync=0 udev_rules=0 monitoring=0 process_priority=0} backup{backup=0 archive=0} \
-    report{binary_values_as_numeric=0} log{report_command_log=0}";
+const BASE_CONFIG: &str =
+    "backup{backup=0 archive=0} report{binary_values_as_numeric=0} log{report_command_log=0}";
+const ACTIVATION_CONFIG: &str = "udev_sync=0 udev_rules=0 monitoring=0 process_priority=0";
 
 /// Makes a successful check of a thin pool's metadata clear the kernel's `needs_check` flag. Not every LVM
 /// version does this by default.
@@ -75,7 +78,7 @@ impl HostConfig {
 }
 
 /// The value of the `--config` option. `devices` holds further settings of that section.
-pub(super) fn text(host_config: &HostConfig, devices: &str) -> String {
+pub(super) fn text(host_config: &HostConfig, devices: &str, uses_policies: bool) -> String {
     // Do not extend options that the administrator has set. If one of them skips part of the check, the
     // `needs_check` flag would be cleared without a full check.
     let check = if host_config.thin_check_options.is_empty() {
@@ -83,7 +86,14 @@ pub(super) fn text(host_config: &HostConfig, devices: &str) -> String {
     } else {
         ""
     };
-    format!("{BASE_CONFIG}{check} devices{{scan_lvs=0{devices}}}")
+    let threshold = if uses_policies {
+        ""
+    } else {
+        " thin_pool_autoextend_threshold=100"
+    };
+    format!(
+        "activation{{{ACTIVATION_CONFIG}{threshold}}} {BASE_CONFIG}{check} devices{{scan_lvs=0{devices}}}"
+    )
 }
 
 #[cfg(test)]
@@ -92,7 +102,7 @@ mod tests {
 
     #[test]
     fn host_thin_check_options_are_preserved() {
-        let of = |output: &str| text(&HostConfig::read(output), "");
+        let of = |output: &str| text(&HostConfig::read(output), "", false);
         assert!(of("global {\n\tumask=63\n}\ndevices {\n}\n").contains(THIN_CHECK_CONFIG));
         let host_config = of("global {\n\tthin_check_options=[\"-q\",\"--skip-mappings\"]\n}\n");
         assert!(!host_config.contains("thin_check_options"), "{host_config}");

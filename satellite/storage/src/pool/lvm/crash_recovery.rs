@@ -43,11 +43,15 @@ impl ThinStore {
         let repairs = [self.complete_transaction(all, before)?, self.resume(all, before)?];
         let repairs: Vec<_> = repairs.into_iter().flatten().collect();
         if !repairs.is_empty() {
-            let description = repairs.join("; ");
-            tracing::warn!(pool = %self.path().display(), description, "repaired the state left by an interrupted LVM command");
-            self.lvm.record_repair(&self.group, Repair::now(description));
+            self.record_repair(repairs.join("; "));
         }
         Ok(())
+    }
+
+    /// Logs a repair, and keeps it for the pool's event.
+    pub(super) fn record_repair(&self, description: String) {
+        tracing::warn!(pool = %self.path().display(), description, "repaired a thin pool");
+        self.lvm.record_repair(&self.group, Repair::now(description));
     }
 
     /// Completes a transaction that the kernel has already applied. This loses no data, regardless of which

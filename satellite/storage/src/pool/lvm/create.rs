@@ -148,11 +148,11 @@ fn create_group(
 
 fn create_pool(store: &ThinStore) -> Result<(), ThinError> {
     let group = report::group(&store.lvm, &store.group)?.ok_or_else(|| store.missing())?;
-    let metadata = group.metadata_for(group.size);
+    let chunk = layout::chunk_size(group.size);
+    let metadata = group.metadata_for(group.size, chunk);
     // LVM adds a spare of the metadata's size. If nothing is left for the data, its error says what is missing.
-    let data = group.room_for_data(group.free.saturating_sub(2 * metadata), metadata);
-    let [data, metadata, chunk] =
-        [data.max(group.extent), metadata, layout::chunk_size(group.size)].map(|bytes| format!("{bytes}b"));
+    let data = group.room_for_data(group.free.saturating_sub(2 * metadata), metadata, chunk);
+    let [data, metadata, chunk] = [data.max(group.extent), metadata, chunk].map(|bytes| format!("{bytes}b"));
     let arguments = [
         "--type",
         "thin-pool",
@@ -224,6 +224,8 @@ pub(super) fn claim(
     if !ours && !thin.adopt {
         return Err(ThinError::Foreign { group });
     }
+    let restarted = store.deactivate_if_lost(&all)?;
+    let lv = restarted.as_ref().unwrap_or(lv);
     let full_name = format!("{group}/{pool}");
     if lv.when_full != "error" {
         // By default, a full pool queues writes for a minute, which looks like a hang.

@@ -267,6 +267,45 @@ pub enum ThinError {
         /// The free bytes.
         free: u64,
     },
+    /// The metadata could not map the extended pool.
+    #[error(
+        "the thin pool {pool} cannot grow beyond {} GiB, because its metadata could not map more; add at most {} GiB with \
+         --by, and create another pool on further disks",
+        max >> 30, room >> 30
+    )]
+    Unmappable {
+        /// The thin pool, as `VG/POOL`.
+        pool: String,
+        /// The largest size in bytes.
+        max: u64,
+        /// The bytes that it can still gain.
+        room: u64,
+    },
+    /// The pool has lost a disk that is back, and must be deactivated before it can use that again.
+    #[error(
+        "the thin pool {group}/{pool} has lost its disk, which is back, and is being restarted; if this persists, another \
+         program uses one of its volumes: deactivate those that `stor-satellite lvm lvs {group}` shows as active"
+    )]
+    Restarting {
+        /// The volume group.
+        group: String,
+        /// The thin pool.
+        pool: String,
+    },
+    /// The disk fails a read.
+    #[error("cannot read {}: {source}; check the disks of the pool", path.display())]
+    Unreadable {
+        /// The part of the pool.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: std::io::Error,
+    },
+    /// A large volume is being emptied before its removal.
+    #[error("{volume} is being emptied in steps")]
+    Emptying {
+        /// The volume.
+        volume: String,
+    },
     /// The kernel has no device for the thin pool.
     #[error("the thin pool {group}/{pool} is not active and cannot be activated")]
     Inactive {

@@ -69,7 +69,8 @@ impl ThinStore {
                 before.group.in_extents(device.size.saturating_sub(label))
             };
             let free = before.group.free + new.iter().map(usable).sum::<u64>();
-            self.missing_bytes(extension, &before, free)?;
+            let wanted = self.missing_bytes(extension, &before, free)?;
+            self.check_mappable(&before, wanted.unwrap_or(free - before.group.free))?;
             let arguments = new_disks::prepare(self, &new, disks)?;
             let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
             self.change("vgextend", &arguments)?;
@@ -99,6 +100,19 @@ impl ThinStore {
             }
             wanted => Ok(wanted),
         }
+    }
+
+    /// Fails if the metadata could not map the pool with `added` more bytes. It would turn read-only before it is full.
+    fn check_mappable(&self, pool: &Lv, added: u64) -> Result<(), ThinError> {
+        let max = layout::max_size(pool.chunk);
+        if added > 0 && pool.size.saturating_add(added) > max {
+            return Err(ThinError::Unmappable {
+                pool: self.qualified_name(&self.pool),
+                max,
+                room: max.saturating_sub(pool.size),
+            });
+        }
+        Ok(())
     }
 
     /// Takes a disk out of the group, or its loss would later make the group fail. LVM refuses one that is in use.
@@ -137,16 +151,17 @@ impl ThinStore {
         let new_space = named.iter().map(|disk| disk.free).sum::<u64>() + free.saturating_sub(free_before);
         let (data, room) = match self.missing_bytes(extension, &pool, free)? {
             Some(wanted) => (wanted, free - wanted),
-            None if is_own => (group.room_for_data(free, pool.metadata_size), free),
+            None if is_own => (group.room_for_data(free, pool.metadata_size, pool.chunk), free),
             None => (new_space, new_space),
         };
+        self.check_mappable(&pool, data)?;
         let factor = if percent(status.metadata) >= HALF_FULL_PERCENT {
             2
         } else {
             1
         };
         let for_size = if data > 0 {
-            group.metadata_for(pool.size + data)
+            group.metadata_for(pool.size + data, pool.chunk)
         } else {
             0
         };
@@ -155,7 +170,7 @@ impl ThinStore {
         let left = self.current_pool()?.group.free;
         let data = match extension.size {
             Some(_) => data,
-            None if is_own => group.room_for_data(left, metadata),
+            None if is_own => group.room_for_data(left, metadata, pool.chunk),
             None => group.in_extents(data.saturating_sub(free.saturating_sub(left))),
         };
         if data > 0 {

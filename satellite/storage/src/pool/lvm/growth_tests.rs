@@ -104,3 +104,21 @@ fn metadata_doubles_before_it_fills_until_the_reserve_is_used() {
     };
     assert_eq!([69, 70, 70, 70].map(&mut step), [2, 4, 8, 8]);
 }
+
+#[test]
+fn growth_that_the_metadata_cannot_map_leaves_the_disk_alone() {
+    let (machine, store) = Machine::with_replica();
+    let before = machine.state();
+    let extension = Extension {
+        revision: 1,
+        devices: vec![Device {
+            path: "/dev/sdc".to_owned(),
+            size: 30 * TIB,
+            ..device()
+        }],
+        size: None,
+    };
+    let result = store.extend_pool(&extension, &ThinPoolStatus::default(), no_disk_ops());
+    std::assert_matches!(result, Err(ThinError::Unmappable { max, .. }) if max == 16 * TIB);
+    assert_eq!(machine.state(), before);
+}

@@ -2,9 +2,9 @@
 
 use super::report::Group;
 
-/// Ratio of pool size to metadata size: 128 bytes per 64 KiB chunk. A mapping takes about 50 bytes when the
-/// mapping trees are half full. The rest is for snapshots.
-const METADATA_DIVISOR: u64 = 512;
+/// The metadata for each chunk. A mapping takes about 50 bytes when the mapping trees are half full. The rest is for
+/// snapshots.
+const METADATA_PER_CHUNK: u64 = 128;
 /// Minimum and maximum size of the pool's metadata. Smaller metadata cannot be repaired in practice, and
 /// larger metadata cannot be addressed.
 const METADATA_SIZE: (u64, u64) = (16 << 20, 15 << 30);
@@ -21,20 +21,26 @@ const METADATA_AREA_DIVISOR: u64 = 128;
 /// The smallest possible chunk size. It equals the block size in which replicas are copied.
 const MIN_CHUNK_SIZE: u64 = 64 << 10;
 /// The number of chunks that metadata of the maximum size can map, with a safety margin.
-const MAX_CHUNKS: u64 = 200 << 20;
+const MAX_CHUNKS: u64 = 256 << 20;
+/// A new pool can grow to this many times its size, because its chunk size cannot change.
+const DATA_GROWTH: u64 = 4;
 
 /// The size of LVM's metadata area, for disks of which the smallest has `size` bytes.
 pub(super) fn metadata_area(size: u64) -> u64 {
     (size / METADATA_AREA_DIVISOR).clamp(METADATA_AREA_SIZE.0, METADATA_AREA_SIZE.1)
 }
 
-/// The smallest chunk size with which the metadata can address a pool of `size` bytes.
+/// The chunk size of a new pool of `size` bytes.
 pub(super) fn chunk_size(size: u64) -> u64 {
-    let mut chunk = MIN_CHUNK_SIZE;
-    while size / chunk > MAX_CHUNKS {
-        chunk *= 2;
-    }
-    chunk
+    size.saturating_mul(DATA_GROWTH)
+        .div_ceil(MAX_CHUNKS)
+        .next_power_of_two()
+        .max(MIN_CHUNK_SIZE)
+}
+
+/// The size of the largest pool that the metadata can map with chunks of this size.
+pub(super) fn max_size(chunk: u64) -> u64 {
+    chunk.max(MIN_CHUNK_SIZE).saturating_mul(MAX_CHUNKS)
 }
 
 impl Group {
@@ -44,8 +50,9 @@ impl Group {
     }
 
     /// The metadata that a thin pool of `size` bytes starts with.
-    pub(super) fn metadata_for(&self, size: u64) -> u64 {
-        let bytes = (size / METADATA_DIVISOR).clamp(METADATA_SIZE.0, METADATA_SIZE.1);
+    pub(super) fn metadata_for(&self, size: u64, chunk: u64) -> u64 {
+        let bytes =
+            (size / chunk.max(MIN_CHUNK_SIZE) * METADATA_PER_CHUNK).clamp(METADATA_SIZE.0, METADATA_SIZE.1);
         bytes.next_multiple_of(self.extent.max(1))
     }
 
@@ -56,8 +63,8 @@ impl Group {
     }
 
     /// The part of `free` bytes that the data of Stor's own pool may take, beside metadata of `metadata` bytes.
-    pub(super) fn room_for_data(&self, free: u64, metadata: u64) -> u64 {
-        let largest = METADATA_GROWTH * self.metadata_for(self.size);
+    pub(super) fn room_for_data(&self, free: u64, metadata: u64, chunk: u64) -> u64 {
+        let largest = METADATA_GROWTH * self.metadata_for(self.size, chunk);
         let growth = self.grown_metadata(metadata, largest, self.size / RESERVE_DIVISOR) - metadata;
         self.in_extents(free.saturating_sub(2 * growth))
     }
@@ -72,9 +79,12 @@ mod tests {
     const TIB: u64 = 1 << 40;
 
     #[test]
-    fn chunk_size_grows_only_when_the_metadata_needs_it() {
-        let chunks = [GIB, 12 * TIB, 13 * TIB, 100 * TIB].map(|size| chunk_size(size) >> 10);
-        assert_eq!(chunks, [64, 64, 128, 512]);
+    fn new_pool_of_any_size_can_grow_fourfold() {
+        for (tebibytes, kibibytes) in [(1, 64), (4, 64), (7, 128), (20, 512), (200, 4096)] {
+            let size = tebibytes << 40;
+            assert_eq!(chunk_size(size), kibibytes << 10);
+            assert!(max_size(chunk_size(size)) >= 4 * size);
+        }
     }
 
     #[test]
@@ -90,10 +100,10 @@ mod tests {
                 extent: 4 * MIB,
                 ..Group::default()
             };
-            assert_eq!(group.metadata_for(size), first);
+            assert_eq!(group.metadata_for(size, MIN_CHUNK_SIZE), first);
             let free = size - 2 * first;
-            let reserve = free - group.room_for_data(free, first);
-            assert_eq!(group.room_for_data(reserve, first), 0);
+            let reserve = free - group.room_for_data(free, first, MIN_CHUNK_SIZE);
+            assert_eq!(group.room_for_data(reserve, first, MIN_CHUNK_SIZE), 0);
             assert_eq!(group.grown_metadata(first, u64::MAX, reserve), last);
         }
     }

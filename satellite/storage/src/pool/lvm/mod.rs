@@ -22,6 +22,7 @@ mod destroy;
 mod devices_file;
 pub mod dm_status;
 mod drift;
+mod emptying;
 mod error;
 pub mod exclusive_usage;
 mod filter;
@@ -42,6 +43,7 @@ mod preparation;
 pub(super) mod replica;
 pub mod report;
 mod report_cache;
+mod restart;
 pub(super) mod snapshot_scan;
 pub(super) mod stage;
 mod suspend_lock;
@@ -304,7 +306,7 @@ impl Backing for ThinPool {
     }
 
     fn is_in_place(&self) -> bool {
-        self.drives_now() == self.drives
+        self.drives_now() == self.drives && !self.store.has_lost_disk()
     }
 
     fn usage(&mut self) -> Result<Usage, PoolError> {

@@ -33,6 +33,8 @@ pub struct Lv {
     pub device: Option<(u32, u32)>,
     /// Thin pools only: metadata size in bytes.
     pub metadata_size: u64,
+    /// Thin pools only: chunk size in bytes.
+    pub chunk: u64,
     /// Thin pools only: whether a chunk is zeroed before first use.
     pub zeroes: bool,
     /// Thin pools only: behaviour when full, `error` or `queue`.
@@ -232,6 +234,7 @@ fn volume(row: &Value) -> Lv {
         active: text(row, "lv_active") == "active",
         device: part("lv_kernel_major").zip(part("lv_kernel_minor")),
         metadata_size: number(row, "lv_metadata_size").unwrap_or(0),
+        chunk: number(row, "chunk_size").unwrap_or(0),
         zeroes: text(row, "zero") == "zero",
         when_full: text(row, "lv_when_full"),
         health: text(row, "lv_health_status"),

@@ -39,6 +39,7 @@ struct GroupState {
     last: Mutex<LastResult>,
     last_repair: Mutex<Option<Repair>>,
     activating_pool: Mutex<Option<String>>,
+    last_progress: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -95,6 +96,14 @@ impl ReportCache {
     /// See [`Lvm::activating_pool`](super::command::Lvm::activating_pool).
     pub(super) fn activating_pool(&self, group: &str) -> Option<String> {
         lock(&self.of(group).activating_pool).clone()
+    }
+
+    pub(super) fn record_progress(&self, group: &str) {
+        *lock(&self.of(group).last_progress) = Some(Instant::now());
+    }
+
+    pub(super) fn last_progress(&self, group: &str) -> Option<Instant> {
+        *lock(&self.of(group).last_progress)
     }
 
     /// Invalidates the group's cached report. Called before and after a change.

@@ -81,19 +81,12 @@ fn reconcile_one(
     let find = |name: &str| volumes.get(name);
     let table = find(&ThinStore::table_name(&name));
     if action == SnapshotAction::Delete {
-        for lv in table.into_iter().chain(find(&ThinStore::unfinished(&name))) {
-            store.remove_volume(&lv.name)?;
-        }
+        return delete(store, &name, volumes, (mapped, exclusive));
     }
     match (find(&name), action) {
-        (Some(lv), SnapshotAction::Delete) => {
-            store.remove_volume(&lv.name)?;
-            Ok(SnapshotPresence::Deleted)
-        }
-        (None, SnapshotAction::Delete) => Ok(SnapshotPresence::Deleted),
         (None, SnapshotAction::Create | SnapshotAction::Rebuild) => Ok(SnapshotPresence::Missing),
-        (None, SnapshotAction::Keep) => Ok(SnapshotPresence::Lost),
-        (Some(lv), SnapshotAction::Create | SnapshotAction::Rebuild | SnapshotAction::Keep) => {
+        (None, SnapshotAction::Keep | SnapshotAction::Delete) => Ok(SnapshotPresence::Lost),
+        (Some(lv), _) => {
             // The table goes first, so that no reader finds the data without it.
             let parts: Vec<&Lv> = table.into_iter().chain([lv]).collect();
             store.activate(&parts)?;
@@ -109,6 +102,42 @@ fn reconcile_one(
             Ok(SnapshotPresence::Present { allocated, exclusive })
         }
     }
+}
+
+/// Removes the snapshot replica `name`. It stays present while it is being emptied.
+fn delete(
+    store: &ThinStore,
+    name: &str,
+    volumes: &Volumes,
+    (mapped, exclusive): (&DmStatus, &ExclusiveBytes),
+) -> Result<SnapshotPresence, ThinError> {
+    let unfinished = ThinStore::unfinished(name);
+    let emptying = |lv: &Lv| SnapshotPresence::Present {
+        allocated: mapped.allocated(&store.group, &lv.name).unwrap_or(0),
+        exclusive: None,
+    };
+    if let Some(table) = volumes.get(&ThinStore::table_name(name)) {
+        store.remove_volume(&table.name)?;
+    }
+    if let Some(lv) = volumes.get(&unfinished) {
+        match store.empty(lv) {
+            Err(ThinError::Emptying { .. }) => return Ok(emptying(lv)),
+            result => result.and_then(|()| store.remove_volume(&lv.name))?,
+        }
+    }
+    let Some(lv) = volumes.get(name) else {
+        return Ok(SnapshotPresence::Deleted);
+    };
+    if lv
+        .thin_id
+        .and_then(|number| exclusive.get(&number))
+        .is_some_and(|bytes| store.needs_emptying(*bytes))
+    {
+        // No reader may take what remains for the snapshot.
+        store.rename(name, &unfinished)?;
+        return Ok(emptying(lv));
+    }
+    store.remove_volume(name).map(|()| SnapshotPresence::Deleted)
 }
 
 #[cfg(test)]

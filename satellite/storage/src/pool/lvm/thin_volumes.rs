@@ -325,6 +325,7 @@ impl ThinStore {
                 &["--addtag", DELETED, &self.qualified_name(&meta.name)],
             )?;
         }
+        pair.data.iter().try_for_each(|data| self.empty(data))?;
         for lv in pair.parts() {
             self.change("lvremove", &[&self.qualified_name(&lv.name)])?;
         }
