@@ -537,20 +537,14 @@ fn start_quickstart(root: &Path, setup: Setup, args: &[&str]) -> anyhow::Result<
         .context("cannot start storctl quickstart")
 }
 
-/// Returns the path of a binary of this build, or of one in the directory that [`BINARIES_VAR`] names. Test
-/// binaries are in `deps`, one level below the build's binaries.
+/// Returns the path of a binary of this build, or of one in the directory that [`BINARIES_VAR`] names.
 pub fn built(name: &str) -> anyhow::Result<PathBuf> {
     if let Some(programs) = std::env::var_os(BINARIES_VAR) {
         let path = Path::new(&programs).join(name);
         ensure!(path.exists(), "{BINARIES_VAR}: {} not found", path.display());
         return Ok(path);
     }
-    let test = std::env::current_exe().context("cannot determine the path of the test binary")?;
-    let path = test
-        .parent()
-        .and_then(Path::parent)
-        .context("the test binary is not in a build directory")?
-        .join(name);
+    let path = stor_test_support::build::directory()?.join(name);
     ensure!(
         path.exists(),
         "{} is not built: run `cargo build --workspace` first",

@@ -30,12 +30,13 @@ enum Audience {
 }
 
 /// The callers that each method allows.
-const ALLOWED_CALLERS: [(&str, Audience); 17] = [
+const ALLOWED_CALLERS: [(&str, Audience); 18] = [
     // Authenticated by the join token in the request.
     ("/stor.trust.v1.Members/Join", Audience::Public),
     ("/stor.trust.v1.Members/CheckEnrollment", Audience::Public),
     ("/stor.trust.v1.Members/Level", Audience::Controllers),
     ("/stor.trust.v1.Members/Space", Audience::Controllers),
+    ("/stor.trust.v1.Members/Reach", Audience::Controllers),
     ("/stor.trust.v1.Members/Renew", Audience::Nodes),
     ("/stor.trust.v1.Members/Authority", Audience::Controllers),
     ("/stor.trust.v1.Members/Succeed", Audience::Controllers),

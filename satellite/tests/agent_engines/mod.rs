@@ -288,9 +288,9 @@ impl Drop for Reaper {
 }
 
 fn fake_engine() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let target = test.parent().unwrap().parent().unwrap();
-    let engine = target.join("examples/fake-engine");
+    let engine = stor_test_support::build::directory()
+        .unwrap()
+        .join("examples/fake-engine");
     assert!(engine.exists(), "build the examples of this crate first");
     engine
 }

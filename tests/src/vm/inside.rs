@@ -107,7 +107,7 @@ fn run_in_vm(test: &str, setup: &Setup, variables: &[(&str, &str)]) -> anyhow::R
     let mut vm = Vm::start(setup)?;
     vm.run("mkfs.ext4 -q -E nodiscard /dev/ubda && mount /dev/ubda /var/tmp && chmod 1777 /var/tmp")?;
     // If the build directory is below /var/tmp, that mount has hidden it, so bind it again.
-    vm.run("b=$(</run/vm/build); [ -e \"$b/deps\" ] || { mkdir -p \"$b\" && mount -n --bind /run/build \"$b\"; }")?;
+    vm.run("b=$(</run/vm/build); [ -e \"$b/build\" ] || { mkdir -p \"$b\" && mount -n --bind /run/build \"$b\"; }")?;
     let slowness = setup.kernel.slowness();
     let mut settings = format!(
         "{IN_VM_VAR}={slowness} {SLOWNESS}={RAFT_SLOWDOWN_FACTOR} STOR_TESTS_SKIPPED=/run/vm/skipped"

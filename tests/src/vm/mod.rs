@@ -84,15 +84,6 @@ impl Default for Setup {
     }
 }
 
-/// The build directory, which contains the test binary and the daemons.
-fn build_dir() -> anyhow::Result<PathBuf> {
-    let program = std::env::current_exe().context("locating the test binary")?;
-    let build = program.parent().and_then(Path::parent);
-    Ok(build
-        .context("the test binary is not in a build directory")?
-        .to_owned())
-}
-
 /// The result of a command that ran in the VM.
 #[derive(Clone, Debug)]
 pub struct Output {
@@ -192,7 +183,10 @@ impl Vm {
             jobs.join("shares"),
             setup.shares.iter().map(line).collect::<String>(),
         )?;
-        fs::write(jobs.join("build"), build_dir()?.display().to_string())?;
+        fs::write(
+            jobs.join("build"),
+            stor_test_support::build::directory()?.display().to_string(),
+        )?;
         let init = root.join("init");
         fs::write(&init, include_str!("guest.sh"))?;
         fs::set_permissions(&init, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
@@ -203,7 +197,7 @@ impl Vm {
             root: &root,
             init: &init,
             jobs: &jobs,
-            build: &build_dir()?,
+            build: &stor_test_support::build::directory()?,
             setup,
             tap,
         })?;

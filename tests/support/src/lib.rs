@@ -1,5 +1,6 @@
 //! Test helpers that need no cluster. The cluster harness is in `stor-tests`.
 
+pub mod build;
 pub mod clients;
 mod loop_mount;
 pub mod lossy;

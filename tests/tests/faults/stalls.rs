@@ -230,3 +230,16 @@ fn leader_that_cannot_be_dialled_hands_over() -> anyhow::Result<()> {
         volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }
+
+#[test]
+fn detached_volume_gets_a_snapshot_while_a_node_is_down() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let history = volume.fill_and_detach(64)?;
+        cluster.kill(&["s1"])?;
+        cluster.storctl_line("snapshot create db1@nightly --timeout 2m")?;
+        cluster.start_again(&["s1"])?;
+        volume.wait_in_sync()?;
+        volume.verify_and_detach(CLIENT, &volume.attach_socket()?, history)
+    })
+}

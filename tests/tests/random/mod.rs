@@ -32,6 +32,7 @@ mod sites;
 mod soak;
 mod undo;
 mod verdicts;
+mod waits;
 mod world;
 
 use std::path::{Path, PathBuf};

@@ -16,6 +16,7 @@ pub(super) const STALLED: &str = "7 (it keeps serving)";
 pub(super) const UNPROTECTED: &str = "8 (protection is kept)";
 pub(super) const CRASH: &str = "9 (nothing crashes)";
 pub(super) const FINAL: &str = "10 (what was destroyed can be brought back)";
+pub(super) const UNEXPLAINED: &str = "11 (whatever has waited for a minute names its cause)";
 
 /// The invariant that an error violates, or `None` for an error of the test itself.
 pub(super) fn invariant(error: &anyhow::Error) -> Option<&'static str> {

@@ -55,6 +55,8 @@ pub(super) struct World {
     pub lost_caches: BTreeMap<String, bool>,
     /// The requests that the steps no longer wait for, each with the ID of its volume.
     pub unanswered: Vec<(String, JoinHandle<()>)>,
+    /// Since when each object has been in a passing state, by its ID.
+    pub waiting: BTreeMap<String, Instant>,
     pub saved_catalogue: Option<SavedCatalogue>,
     /// The catalogue may not know the files of some snapshots, because it was restored or a node was declared lost.
     pub may_have_orphans: bool,
@@ -132,6 +134,7 @@ impl World {
             lost_caches: BTreeMap::new(),
             unanswered: Vec::new(),
             overload: None,
+            waiting: BTreeMap::new(),
             saved_catalogue: None,
             may_have_orphans: false,
             is_degraded: false,
@@ -351,6 +354,7 @@ impl World {
         }
         self.check_nothing_vanished(&before)?;
         self.check_trash()?;
+        self.check_waits()?;
         if has_listed_backups {
             for (name, exists) in std::mem::take(&mut self.model.unlisted_backups) {
                 let is_listed = self.view.backup(&name).is_some();

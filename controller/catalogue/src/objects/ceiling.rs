@@ -14,7 +14,7 @@ statements! {
     SET_TENANT_CEILING = "UPDATE tenants SET ceiling = ?, revision = ? WHERE name = ?";
     REVISE_TENANT_VOLUMES = "UPDATE volumes SET revision = ? WHERE tenant = ?";
     TOUCH_TENANT_USERS = "UPDATE nodes SET desired = ?1 WHERE name IN (SELECT owner FROM volumes WHERE tenant = ?2 \
-        UNION SELECT g.node FROM guests g JOIN volumes v ON v.id = g.volume WHERE v.tenant = ?2)";
+        UNION ALL SELECT g.node FROM guests g JOIN volumes v ON v.id = g.volume WHERE v.tenant = ?2)";
 }
 
 /// The arguments of [`crate::Action::SetTenantCeiling`] and [`crate::Action::SetClassCeiling`].

@@ -125,7 +125,7 @@ impl OfflineResync {
         now: Instant,
     ) -> Vec<Action> {
         let mut actions = self.stops(resyncing, observed, leader_uptime, now);
-        actions.extend(self.starts(needing_engine, resyncing, observed, now));
+        actions.extend(self.starts(needing_engine, resyncing, observed, leader_uptime, now));
         actions
     }
 
@@ -134,6 +134,7 @@ impl OfflineResync {
         needing_engine: &[Volume],
         resyncing: &[Volume],
         observed: &Observations,
+        leader_uptime: Duration,
         now: Instant,
     ) -> Vec<Action> {
         self.pending.retain(|id, _| {
@@ -156,10 +157,15 @@ impl OfflineResync {
                 fencing_node(volume, observed)
             } else {
                 let needed = requested || self.rolled_back.contains(&volume.row.volume);
-                let writes = volume.restore_job().is_some()
-                    || volume.standby && self.snapshotting.contains(&volume.row.volume);
-                resync_node(volume, observed, &self.lost_nodes, needed)
-                    .or_else(|| fencing_node(volume, observed).filter(|_| writes && !observed.awaits_nodes()))
+                // The engine removes an offline replica from the in-sync set. A snapshot first lets a node restart.
+                let is_settled = |node: &str| observed.online(node) || observed.is_lost(node, leader_uptime);
+                let mut in_sync = volume.row.in_sync().filter_map(|id| volume.row.replicas.get(&id));
+                let cannot_wait = volume.restore_job().is_some()
+                    || self.snapshotting.contains(&volume.row.volume)
+                        && (volume.standby || in_sync.all(|member| is_settled(&member.node)));
+                resync_node(volume, observed, &self.lost_nodes, needed).or_else(|| {
+                    fencing_node(volume, observed).filter(|_| cannot_wait && !observed.awaits_nodes())
+                })
             };
             let Some(node) = node else {
                 // An attempt that stopped at a full pool is not a failure. Reset the backoff, so that the

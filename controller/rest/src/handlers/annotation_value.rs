@@ -104,7 +104,7 @@ mod tests {
             "null",
             r#"{"a":"\ud800"}"#,
             r#"{"a":1e999}"#,
-            r#"{"$serde_json::private::RawValue":1}"#,
+            r#"{"$serde_json::private::Number":1}"#,
             &nested(MAX_DEPTH + 1),
         ] {
             assert_eq!(convert(text).unwrap_err(), "invalid", "{text}");

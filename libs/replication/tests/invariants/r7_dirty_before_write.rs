@@ -274,6 +274,8 @@ fn discard_needs_a_dirty_bit_only_where_data_was_written() {
     for (region, is_marked) in [(7, false), (0, true)] {
         let (range, discard, fua) = (ByteRange::new(region << 20, 1 << 20), true, false);
         stack.submit(Request::Zero { range, discard, fua }).unwrap();
-        assert_eq!(stack.node(A).disk.stored_dirty.get(region), is_marked);
+        let disk = &mut stack.node(A).disk;
+        disk.read_dirty();
+        assert_eq!(disk.stored_dirty.get(region), is_marked);
     }
 }

@@ -476,7 +476,7 @@ impl Disk {
         bytes
     }
 
-    fn read_dirty(&mut self) {
+    pub(crate) fn read_dirty(&mut self) {
         let mut map = Bitmap::new(self.stored_dirty.len());
         for index in 0..map.len().div_ceil(BITS) {
             let id = PageId::Dirty(index);

@@ -176,8 +176,6 @@ impl Disk {
     }
 
     fn unmount(&mut self) -> anyhow::Result<()> {
-        // Dropping the session unmounts the file system if it is not in use.
-        self.session = None;
         let description = format!("{} is no longer in use", self.mount_point.display());
         wait::until(UNMOUNT_TIMEOUT, &description, || {
             if !is_mounted(&self.mount_point)? {
@@ -186,14 +184,16 @@ impl Disk {
             // Ignore the error. The wait reports a timeout if no attempt succeeds.
             _ = rustix::mount::unmount(&self.mount_point, UnmountFlags::empty());
             Ok(false)
-        })
+        })?;
+        // Before this point, dropping the session would detach a file system that is still in use.
+        self.session = None;
+        Ok(())
     }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
         self.power.off();
-        self.session = None;
         if is_mounted(&self.mount_point).unwrap_or(false) {
             // Processes that still use the disk get I/O errors.
             _ = rustix::mount::unmount(&self.mount_point, UnmountFlags::DETACH | UnmountFlags::FORCE);

@@ -12,9 +12,9 @@ use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
     /// Counts the volumes that users have attached on node `?1`, excluding volume `?2`.
-    COUNT_OTHERS_ON = "SELECT COUNT(*) FROM (\
+    COUNT_OTHERS_ON = "SELECT COUNT(DISTINCT id) FROM (\
         SELECT v.id FROM volumes v JOIN attachments a ON a.volume = v.id WHERE v.owner = ?1 AND a.purpose = 'user' \
-        UNION SELECT volume FROM guests WHERE node = ?1) WHERE id <> ?2";
+        UNION ALL SELECT volume FROM guests WHERE node = ?1) WHERE id <> ?2";
     WITHDRAW_DETACH = "UPDATE attachments SET detaching = 0 WHERE volume = ? AND number = ?";
     WITHDRAW_SECONDARY_DETACH = "UPDATE guests SET detaching = 0 WHERE volume = ? AND number = ?";
     MARK_DETACHING = "UPDATE attachments SET detaching = 1 WHERE volume = ?";

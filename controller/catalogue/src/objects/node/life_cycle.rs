@@ -26,7 +26,7 @@ statements! {
     /// on node `?2`.
     TOUCH_OWNERS = "UPDATE nodes SET desired = ?1 WHERE name IN (SELECT v.owner FROM volumes v \
         JOIN replicas r ON r.volume = v.id WHERE r.node = ?2 AND v.owner IS NOT NULL \
-        UNION SELECT g.node FROM guests g JOIN replicas r ON r.volume = g.volume WHERE r.node = ?2)";
+        UNION ALL SELECT g.node FROM guests g JOIN replicas r ON r.volume = g.volume WHERE r.node = ?2)";
     NODE_POOLS = "SELECT COUNT(*) FROM pools WHERE node = ?";
     NODE_REPLICAS = "SELECT COALESCE(SUM(replicas), 0) FROM pool_totals WHERE node = ?";
     NODE_OWNED = "SELECT name FROM volumes WHERE owner = ?1 \

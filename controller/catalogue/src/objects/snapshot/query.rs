@@ -14,8 +14,10 @@ use crate::objects::volume::volume_of_key;
 
 statements! {
     SNAPSHOT_IDS = "SELECT id FROM snapshots ORDER BY queued, id";
-    SNAPSHOT_IDS_PENDING = "SELECT id FROM snapshots WHERE phase NOT IN ('ready', 'failed') \
-        UNION SELECT snapshot FROM snapshot_copies WHERE phase <> 'ready'";
+    /// For a plain `UNION`, SQLite would read both tables whole, in the order of their keys.
+    SNAPSHOT_IDS_PENDING = "SELECT DISTINCT id FROM (\
+        SELECT id FROM snapshots WHERE phase NOT IN ('ready', 'failed') \
+        UNION ALL SELECT snapshot FROM snapshot_copies WHERE phase <> 'ready') ORDER BY 1";
     /// Ready snapshots whose replicas do not match the volume's: an in-sync replica lacks a snapshot replica,
     /// or a pool without a volume replica has one. `?` is a JSON list of volume ids.
     SNAPSHOT_IDS_MISPLACED = "SELECT s.id FROM snapshots s WHERE s.volume IN (SELECT value FROM json_each(?)) \
@@ -39,8 +41,9 @@ statements! {
         AND (?1 = ?2 OR NOT EXISTS (SELECT 1 FROM volumes WHERE id = s.volume AND trash ->> 'since' IS NOT NULL)) \
         ORDER BY volume_name, queued, id LIMIT ?6";
     SNAPSHOT_IDS_NAMED = "SELECT id FROM snapshots WHERE volume_name = ?";
-    SNAPSHOT_IDS_ON = "SELECT snapshot FROM snapshot_copies WHERE node = ?1 \
-        UNION SELECT s.id FROM snapshots s JOIN volumes v ON v.id = s.volume WHERE v.owner = ?1";
+    SNAPSHOT_IDS_ON = "SELECT DISTINCT snapshot FROM (\
+        SELECT snapshot FROM snapshot_copies WHERE node = ?1 \
+        UNION ALL SELECT s.id FROM snapshots s JOIN volumes v ON v.id = s.volume WHERE v.owner = ?1) ORDER BY 1";
     /// Temporary snapshots for clones that are ready or have failed.
     SNAPSHOT_IDS_CLONES = "SELECT id FROM snapshots WHERE clone IS NOT NULL AND phase IN ('ready', 'failed')";
     CLONE_OF = "SELECT clone_of FROM volumes WHERE id = ?";

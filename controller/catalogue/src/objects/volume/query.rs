@@ -26,8 +26,9 @@ statements! {
     VOLUME_IDS_PAGE = "SELECT id FROM volumes WHERE name > ? ORDER BY name LIMIT ?";
     VOLUME_IDS_OF = "SELECT id FROM volumes WHERE tenant = ? ORDER BY name";
     VOLUME_IDS_PAGE_OF = "SELECT id FROM volumes WHERE tenant = ? AND name > ? ORDER BY name LIMIT ?";
-    VOLUME_IDS_ON = "SELECT volume FROM replicas WHERE node = ?1 UNION SELECT id FROM volumes WHERE owner = ?1 \
-        UNION SELECT volume FROM guests WHERE node = ?1";
+    VOLUME_IDS_ON = "SELECT DISTINCT volume FROM (\
+        SELECT volume FROM replicas WHERE node = ?1 UNION ALL SELECT id FROM volumes WHERE owner = ?1 \
+        UNION ALL SELECT volume FROM guests WHERE node = ?1) ORDER BY 1";
     VOLUME_IDS_ATTACHED_PAGE = "SELECT id FROM volumes v WHERE name > ? \
         AND (owner IS NOT NULL OR EXISTS (SELECT 1 FROM guests WHERE volume = v.id)) ORDER BY name LIMIT ?";
     /// The first `?1` volumes that users have attached, and one for each of the first `?1` nodes that has any.

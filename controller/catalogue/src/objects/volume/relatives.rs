@@ -12,8 +12,8 @@ statements! {
         CROSS JOIN snapshot_copies c ON c.snapshot = s.id WHERE v.id = ?1 AND +c.node = ?2 AND +c.pool = ?3 AND c.phase = 'ready'";
     /// A replica there of another volume of the family `?4`. Of those that arrive together, all share with the first.
     RELATIVE_IN_POOL = "SELECT r.volume, '', r.replica FROM replicas r WHERE r.volume IN (SELECT ?4 \
-        UNION SELECT id FROM volumes WHERE clone_of = ?4 UNION SELECT id FROM volumes WHERE source = ?4 \
-        UNION SELECT v.id FROM snapshots s CROSS JOIN volumes v ON v.source = s.id WHERE s.volume = ?4) \
+        UNION ALL SELECT id FROM volumes WHERE clone_of = ?4 UNION ALL SELECT id FROM volumes WHERE source = ?4 \
+        UNION ALL SELECT v.id FROM snapshots s CROSS JOIN volumes v ON v.source = s.id WHERE s.volume = ?4) \
         AND r.volume <> ?1 AND +r.node = ?2 AND +r.pool = ?3 AND r.phase <> 'deleting' AND (r.in_sync OR r.volume < ?1) \
         ORDER BY r.in_sync DESC, r.volume LIMIT 1";
 }

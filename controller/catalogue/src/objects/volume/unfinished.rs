@@ -29,9 +29,10 @@ statements! {
     VOLUME_IDS_SECONDARY_PENDING = "SELECT DISTINCT g.volume FROM guests g JOIN volumes v ON v.id = g.volume \
         WHERE g.detaching = 1 OR g.cut_off <> 0 OR v.owner IS NULL";
     /// Detached volumes that may need an offline resync.
-    VOLUME_IDS_NEEDING_RESYNC = "SELECT id FROM volumes WHERE clean = 0 AND owner IS NULL \
-        UNION SELECT r.volume FROM replicas r JOIN volumes v ON v.id = r.volume \
-        WHERE (r.in_sync = 0 OR r.leaving = 1) AND v.owner IS NULL";
+    VOLUME_IDS_NEEDING_RESYNC = "SELECT DISTINCT id FROM (\
+        SELECT id FROM volumes WHERE clean = 0 AND owner IS NULL \
+        UNION ALL SELECT r.volume FROM replicas r JOIN volumes v ON v.id = r.volume \
+        WHERE (r.in_sync = 0 OR r.leaving = 1) AND v.owner IS NULL) ORDER BY 1";
     /// Detached volumes with a snapshot waiting to be created.
     VOLUME_IDS_SNAPSHOT_PENDING = "SELECT s.volume FROM snapshots s INDEXED BY snapshots_moving \
         JOIN volumes v ON v.id = s.volume \
