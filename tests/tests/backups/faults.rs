@@ -7,9 +7,10 @@ use anyhow::{Context as _, ensure};
 use stor_api::calls;
 use stor_api::client::BackupRef;
 use stor_api::objects::{BackupJob, BackupSpec, RestoreSpec, VolumeState};
+use stor_test_support::lossy;
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::volume::{self, Volume};
-use stor_tests::wait;
+use stor_tests::{skip, wait};
 
 use super::{
     MIB, Target, back_up, check_replicas, digest, files_below, fill, on_both_targets, refused, wait_for_job,
@@ -207,10 +208,17 @@ fn repair(target: &Target) -> anyhow::Result<()> {
 
 #[test]
 fn remote_that_hangs_stops_no_other() -> anyhow::Result<()> {
+    if let Some(missing) = lossy::missing() {
+        skip::skipped("a remote that hangs", &missing);
+        return Ok(());
+    }
     let (target, hung) = (Target::directory()?, Target::directory()?);
     cluster::with(|cluster| {
         prepare(cluster, &target, 1)?;
-        cluster.storctl_line(&format!("remote create hung file://{}", hung.path().display()))?;
+        cluster.storctl_line(&format!(
+            "remote create hung file://{}/stor",
+            hung.path().display()
+        ))?;
         for number in 0..8 {
             let name = format!("v{number}");
             cluster.storctl_line(&format!("volume create {name} 4Mi --replicas 2"))?;
@@ -229,15 +237,15 @@ fn remote_that_hangs_stops_no_other() -> anyhow::Result<()> {
             "-l",
             "app=x",
         ])?;
-        // Like a file on a share whose server is gone, a pipe without a writer blocks whoever opens it.
-        let file = hung.path().join("stor-repository.json");
-        fs::remove_file(&file)?;
-        stor_tests::clients::run_ok("mkfifo", &[&file.display().to_string()])?;
+        let share = lossy::Disk::mount(&hung.path())?;
+        share.freeze();
         cluster.storctl_line("schedule run nightly --no-wait")?;
         wait::until(wait::LONG, "a job says that the remote keeps it waiting", || {
             let jobs = cluster.storctl_line("backup jobs -o json")?;
             Ok(jobs.contains("waiting for the running jobs of remote hung"))
         })?;
-        cluster.storctl_line("backup create db1@now --remote r").map(drop)
+        let result = cluster.storctl_line("backup create db1@now --remote r");
+        share.release();
+        result.map(drop)
     })
 }

@@ -128,6 +128,17 @@ fn refused_node_is_not_shown_as_absent() -> anyhow::Result<()> {
             .matches("a peer is refused")
             .count();
         ensure!(logged == 1, "the refusal was logged {logged} times");
-        Ok(())
+
+        let token: serde_json::Value = serde_json::from_str(&cluster.storctl_line("node token s1 -o json")?)?;
+        cluster.kill(&["s1"])?;
+        fs::write(
+            cluster.token_file("s1"),
+            token
+                .get("token")
+                .and_then(|text| text.as_str())
+                .context("no token")?,
+        )?;
+        cluster.start_again(&["s1"])?;
+        cluster.wait_healthy()
     })
 }
