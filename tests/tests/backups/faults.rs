@@ -215,10 +215,7 @@ fn remote_that_hangs_stops_no_other() -> anyhow::Result<()> {
     let (target, hung) = (Target::directory()?, Target::directory()?);
     cluster::with(|cluster| {
         prepare(cluster, &target, 1)?;
-        cluster.storctl_line(&format!(
-            "remote create hung file://{}/stor",
-            hung.path().display()
-        ))?;
+        cluster.storctl_line(&format!("remote create hung file://{}", hung.path().display()))?;
         for number in 0..8 {
             let name = format!("v{number}");
             cluster.storctl_line(&format!("volume create {name} 4Mi --replicas 2"))?;
