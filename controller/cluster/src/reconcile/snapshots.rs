@@ -274,8 +274,11 @@ fn remaining_are_present(snapshot: &Snapshot, volume: &Volume, observed: &Observ
 }
 
 /// Returns the commands that give every replica of a volume its snapshot replicas, and that delete surplus
-/// ones. For each volume and pool, one snapshot is rebuilt at a time, oldest first. `uneven` holds ready
+/// ones. For each volume and pool, one snapshot is rebuilt at a time, newest first. `uneven` holds ready
 /// snapshots in creation order.
+///
+/// Surplus snapshot replicas stay until the volume's last rebuild has ended. Each is the base from which the source finds the
+/// changes of the next, and checks that are requested together read shared blocks once.
 //= docs/dev/replication.md#S6
 pub(super) fn reconcile_replicas(
     uneven: &[Snapshot],
@@ -291,10 +294,14 @@ pub(super) fn reconcile_replicas(
         .filter(|(snapshot, replica, copy)| reported_state(snapshot, *replica, copy, observed) != Some(SnapshotReplicaState::Failed))
         .map(|(snapshot, _, copy)| (snapshot.volume, copy.node.as_str(), copy.pool.as_str()))
         .collect();
-    for snapshot in uneven {
-        let Some(volume) = volumes.iter().find(|volume| volume.row.volume == snapshot.volume) else {
-            continue;
-        };
+    let volume_of = |snapshot: &Snapshot| volumes.iter().find(|volume| volume.row.volume == snapshot.volume);
+    let newest_first = || {
+        uneven
+            .iter()
+            .rev()
+            .filter_map(|snapshot| Some((snapshot, volume_of(snapshot)?)))
+    };
+    for (snapshot, volume) in newest_first() {
         for (replica, member) in &volume.row.replicas {
             let pool = volume
                 .locations
@@ -310,7 +317,15 @@ pub(super) fn reconcile_replicas(
                 }));
             }
         }
-        let safe = remaining_are_present(snapshot, volume, observed);
+    }
+    let rebuilding: BTreeSet<_> = busy
+        .iter()
+        .filter(|(_, node, _)| observed.online(node))
+        .map(|(volume, ..)| *volume)
+        .collect();
+    for (snapshot, volume) in newest_first() {
+        let safe =
+            !rebuilding.contains(&snapshot.volume) && remaining_are_present(snapshot, volume, observed);
         let surplus = snapshot.replicas.iter().filter(|(_, copy)| match copy.phase {
             SnapshotReplicaPhase::Deleting => false,
             SnapshotReplicaPhase::Creating => snapshot.is_surplus(volume, copy),
