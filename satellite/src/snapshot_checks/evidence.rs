@@ -1,7 +1,8 @@
 //! What a verification need not read: the blocks that a snapshot replica shares with data that was just verified.
 //!
 //! Such a *base* is the volume's replica after a scrub that has found nothing, or another snapshot replica without damage.
-//! It counts only if all that it rests on was read after the verification was requested.
+//! It counts only if all that it rests on was read after the verification was requested. The replica must also still have
+//! the snapshot's checksums: after a crash, it takes new ones from its data, and then finds nothing wrong with old damage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -82,6 +83,7 @@ impl Evidence {
             .find_map(usable);
         let scrubbed = task
             .scrubbed_replica
+            .filter(|_| store.has_checksums_of_replica(key))
             .map(|replica| (Base::Replica(key.0, ReplicaId(replica)), number));
         let (base, read_after) = nearest.or(scrubbed).unzip();
         self.requests.get_mut(&key)?.read_after = read_after.or(Some(self.seen));

@@ -397,6 +397,9 @@ impl Loop<'_> {
             Event::Open { header, .. } | Event::Request { header, .. } => Some(header.kind),
             _ => None,
         };
+        if request == Some(Kind::Confirm) {
+            served.spec.store.note_checksums_recomputed(key.0);
+        }
         self.due
             .extend(served.activity.advance(time, request).map(|due| (due, key)));
         served.step(

@@ -400,6 +400,9 @@ impl Served {
             }
             DiskAction::Snapshot(snapshot) => {
                 if let Some(frozen) = self.core.freeze_table() {
+                    self.spec
+                        .store
+                        .note_snapshot_taken((self.spec.volume, snapshot, self.spec.replica));
                     self.checksums
                         .frozen
                         .insert(op, (frozen, self.core.superblock().size));

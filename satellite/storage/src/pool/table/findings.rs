@@ -27,6 +27,8 @@ struct PoolFindings {
     repairs: u64,
     snapshots: BTreeMap<SnapshotReplicaKey, SnapshotFindings>,
     changed: BTreeSet<VolumeId>,
+    /// See [`ReplicaStore::has_checksums_of_replica`].
+    last_taken: BTreeMap<VolumeId, SnapshotReplicaKey>,
     /// The sectors that `errors` includes, and whether only snapshots have shown them. A snapshot has the damage that
     /// its volume had, which is no new error of the disk.
     counted: BTreeMap<(VolumeId, u64), bool>,
@@ -113,6 +115,21 @@ impl ReplicaStore {
             }
             result
         })
+    }
+
+    /// Notes that a snapshot replica gets the table of its volume's replica.
+    pub fn note_snapshot_taken(&self, key: SnapshotReplicaKey) {
+        self.pool_findings(|pool| pool.last_taken.insert(key.0, key));
+    }
+
+    /// Notes that a replica takes checksums from its data, which may be damaged.
+    pub fn note_checksums_recomputed(&self, volume: VolumeId) {
+        self.pool_findings(|pool| pool.last_taken.remove(&volume));
+    }
+
+    /// Whether a snapshot replica is known to have the same checksums as its volume's replica for the blocks that they share.
+    pub fn has_checksums_of_replica(&self, key: SnapshotReplicaKey) -> bool {
+        self.pool_findings(|pool| pool.last_taken.get(&key.0) == Some(&key))
     }
 
     /// Returns the volumes whose snapshot findings have changed since the last call.
