@@ -14,7 +14,7 @@ use stor_tests::{skip, wait};
 use super::thin::{Disk, FIRST, MIB, POOL, SECOND, create, create_pool, delete_all, pool, wait_disk, with};
 
 /// A device that `lsblk` and LVM take for a multipath device. Its table can be changed while it is in use.
-const LUN: &str = "/dev/mapper/lun";
+pub(super) const LUN: &str = "/dev/mapper/lun";
 const DEVICES_FILE: &str = "/etc/lvm/devices/system.devices";
 
 pub(super) fn sh(script: &str) -> anyhow::Result<String> {
@@ -58,14 +58,18 @@ fn follow(cluster: &Cluster, advice: &str, start: &str, values: &[(&str, &str)])
     }
 }
 
-fn create_on_lun(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
+pub(super) fn create_on_lun(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
     cluster.storctl_line(&format!(
         "pool create {POOL} --node s1 --device {name} --lvm-thin {}",
         FIRST.2
     ))
 }
 
-fn create_single<'a>(cluster: &'a Cluster, name: &'static str, size: &str) -> anyhow::Result<Volume<'a>> {
+pub(super) fn create_single<'a>(
+    cluster: &'a Cluster,
+    name: &'static str,
+    size: &str,
+) -> anyhow::Result<Volume<'a>> {
     cluster.storctl_line(&format!("volume create {name} {size} --pool {POOL} --replicas 1"))?;
     Ok(Volume::of(cluster, name))
 }

@@ -17,6 +17,7 @@ use super::thin::{
     Disk, FIRST, MIB, POOL, PoolLocation, SECOND, check_replicas_identical, create, create_pool,
     data_lv_name, delete_all, pool, with,
 };
+use super::thin_disks::{create_single, sh};
 
 /// The volume group of a manually created thin pool with the smallest possible metadata volume.
 const MANUAL_GROUP: &str = "byhand";
@@ -153,6 +154,43 @@ fn full_pool_is_reported_and_replica_is_ejected_until_extended() -> anyhow::Resu
             run_ok("lvm", &["lvremove", "-q", "-y", &format!("{group}/ballast")])?;
             check_metadata_exhaustion(cluster)?;
             delete_all(cluster, &["db2", "db1"], &[FIRST, SECOND])
+        },
+    )
+}
+
+#[test]
+fn fstrim_frees_a_full_pool_while_writes_wait() -> anyhow::Result<()> {
+    let test = "thin_full::fstrim_frees_a_full_pool_while_writes_wait";
+    with(
+        test,
+        &[132 * MIB],
+        || run_ok("modprobe", &["nbd"]).map(drop),
+        |cluster| {
+            create_pool(cluster, FIRST)?;
+            let volume = create_single(cluster, "db", "256Mi")?;
+            let device = volume.attach(CLIENT, "nbd", false)?.device;
+            // The pool has about 96 MiB. A deleted file still takes 60 of them, and the next file gets other blocks.
+            sh(&format!(
+            "mkfs.ext4 -q -b 4096 -N 128 -J size=4 -E lazy_itable_init=0 {device}; mount {device} /srv; cd /srv
+             head -c 60M /dev/urandom >/var/tmp/data; fallocate -l 60M new
+             dd if=/var/tmp/data of=old bs=1M conv=fsync status=none; rm old; sync -f ."
+        ))?;
+            let writer =
+                thread::spawn(|| sh("dd if=/var/tmp/data of=/srv/new bs=1M conv=notrunc,fsync status=none"));
+            wait::until(wait::LONG, "the writes wait", || {
+                Ok(volume.get()?.state == VolumeState::Suspended)
+            })?;
+            let trim = thread::spawn(|| sh("fstrim /srv"));
+            wait::until(wait::LONG, "the writer has finished", || {
+                Ok(writer.is_finished() && trim.is_finished())
+            })?;
+            for command in [writer, trim] {
+                command
+                    .join()
+                    .map_err(|_| anyhow::anyhow!("a command has panicked"))??;
+            }
+            sh("dd if=/srv/new bs=1M iflag=direct status=none | cmp - /var/tmp/data; umount /srv")?;
+            volume.detach(CLIENT)
         },
     )
 }

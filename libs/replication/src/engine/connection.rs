@@ -219,18 +219,20 @@ impl<P: Payload> Engine<P> {
         }
     }
 
-    /// Resends the unacknowledged requests of an in-sync replica in their original order.
+    /// Resends the unacknowledged requests of an in-sync replica in their original order. A replica without space gets the
+    /// discards first, because the first write that it rejects ends the connection again. Their locks keep them apart.
     fn resend(&mut self, now: Time, replica: ReplicaId, link: LinkId, out: &mut Vec<Command<P>>) {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
-        let pending: Vec<OpId> = peer
+        let mut pending: Vec<(OpId, Kind)> = peer
             .sent
             .iter()
             .filter(|(_, sent)| sent.purpose.survives_reconnect() && !mutation!(NotSentAgain))
-            .map(|(op, _)| *op)
+            .map(|(op, sent)| (*op, sent.kind))
             .collect();
-        for op in pending {
+        pending.sort_by_key(|(_, kind)| peer.full && *kind != Kind::Zero);
+        for (op, _) in pending {
             self.emit_again(now, replica, link, op, NoSpaceRetry::NotRejected, out);
         }
     }

@@ -186,3 +186,23 @@ fn new_replica_replaces_last_replica_whose_pool_is_full() {
     rig.run(100);
     assert!(rig.is_done(7));
 }
+
+#[test]
+fn discard_reaches_a_full_replica_before_the_writes_that_wait() {
+    let mut rig = Rig::serving(row(&[A], &[], 1));
+    rig.write(1, block(0));
+    let (range, discard, fua) = (block(1), true, false);
+    rig.submit(2, Request::Zero { range, discard, fua });
+    let write = rig.take(Kind::Write, A);
+    rig.sent.clear();
+    rig.reject(&write, Status::NoSpace);
+    let is_data = |sent: &Sent| matches!(sent.header.kind, Kind::Write | Kind::Zero);
+    rig.run_if(1500, |sent| !is_data(sent));
+    let order: Vec<_> = rig
+        .sent
+        .iter()
+        .filter(|sent| is_data(sent))
+        .map(|sent| sent.header.kind)
+        .collect();
+    assert_eq!(order, [Kind::Zero, Kind::Write]);
+}
