@@ -20,5 +20,5 @@ pub const DEFAULT_TRASH: u32 = 26;
 pub const GRANTED_ACCESS: u32 = 26;
 /// The checks of snapshots follow the scrub of their volume.
 pub const ORDERED_SCRUBS: u32 = 26;
-/// A refused peer causes an event, and a demoted mirror names the backup that it waits for.
+/// A refused peer causes an event, and a demoted mirror or an unfinished snapshot says what to wait for.
 pub const NAMED_CAUSES: u32 = 26;

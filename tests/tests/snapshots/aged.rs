@@ -232,6 +232,33 @@ fn scrub_repairs_every_snapshot_that_shares_a_damaged_block() -> anyhow::Result<
 }
 
 #[test]
+fn scrub_finds_shared_damage_that_the_replica_has_taken_for_data() -> anyhow::Result<()> {
+    super::with(
+        "scrub_finds_shared_damage_that_the_replica_has_taken_for_data",
+        |cluster| {
+            let mut aged = Aged::create(cluster, &["s1"])?;
+            create_snapshot(cluster, "db1", "s")?;
+            let (live, _) = Volume::of(cluster, "db1").files("s1")?;
+            flip(&live, 0)?;
+            let snapshot = snapshot_files(cluster)?.pop().context("no snapshot file")?;
+            stor_device::file::clone_range(
+                fs::File::options().write(true).open(snapshot)?,
+                fs::File::open(live)?,
+                0..BLOCK as u64,
+            )?;
+            // After the crash, the replica takes the checksums of the whole region from its data.
+            aged.handle.write(2 * BLOCK as u64, &[1; BLOCK])?;
+            cluster.kill(&["s1"])?;
+            cluster.start_again(&["s1"])?;
+            aged.handle.flush()?;
+            let (status, ..) = cluster.storctl(&["volume", "scrub", "db1", "--wait", "--rate", "4Gi"])?;
+            ensure!(status == 1, "the scrub has exited with {status}");
+            cluster.wait_check("SNAPSHOT_DAMAGED").map(drop)
+        },
+    )
+}
+
+#[test]
 fn clones_that_move_to_one_pool_share_their_image() -> anyhow::Result<()> {
     on_both("clones_that_move_to_one_pool_share_their_image", |cluster| {
         let mut image = Aged::create(cluster, &["s1"])?;

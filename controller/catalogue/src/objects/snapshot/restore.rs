@@ -8,6 +8,7 @@ use super::{
 };
 use crate::context::{Apply, ApplyResult, expect_revision, stale_placement};
 use crate::db::{query, statements};
+use crate::feature_version::NAMED_CAUSES;
 use crate::objects::replica::{INSERT_REPLICA, INSERT_UNSYNCED_REPLICA, NEXT_REPLICA};
 use crate::objects::snapshot;
 use crate::objects::volume::{self, VolumePhase};
@@ -39,7 +40,12 @@ impl Apply<'_> {
         let found = found.filter(|snapshot| self.can_see(snapshot.tenant.as_deref()));
         let snapshot = found.ok_or_else(|| Object::new(Kind::Snapshot, id.to_string()).not_found())?;
         if snapshot.phase != SnapshotPhase::Ready {
-            let state = format!("is {}", snapshot.phase.word());
+            let state = if snapshot.phase == SnapshotPhase::Taken && self.feature_version >= NAMED_CAUSES {
+                let name = snapshot.full_name();
+                format!("is not ready yet; wait for it with `storctl wait snapshot {name} --for state=ready`")
+            } else {
+                format!("is {}", snapshot.phase.word())
+            };
             return Err(snapshot.object().wrong_state(state));
         }
         Ok(snapshot)
