@@ -1,11 +1,12 @@
 //! Faults that stall a volume although no process crashes. The status reports each one, and each has a
 //! remedy.
 
+use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use stor_api::calls;
-use stor_api::objects::{PoolChange, VolumeState};
+use stor_api::objects::{NodeState, PoolChange, VolumeState};
 use stor_tests::cluster::{self, CLIENT, Cluster, POOL, machine_of};
 use stor_tests::network::{self, Cut, DATA_PORT, Network, Traffic};
 use stor_tests::volume::{self, Volume};
@@ -241,5 +242,73 @@ fn detached_volume_gets_a_snapshot_while_a_node_is_down() -> anyhow::Result<()> 
         cluster.start_again(&["s1"])?;
         volume.wait_in_sync()?;
         volume.verify_and_detach(CLIENT, &volume.attach_socket()?, history)
+    })
+}
+
+/// Restarts a daemon with a changed start script.
+fn restart_with(cluster: &Cluster, name: &str, from: &str, to: &str) -> anyhow::Result<()> {
+    let path = cluster.dir().join("run").join(format!("{name}.start"));
+    fs::write(&path, fs::read_to_string(&path)?.replacen(from, to, 1))?;
+    cluster.kill(&[name])?;
+    cluster.start_again(&[name])
+}
+
+#[test]
+fn engine_reconnects_to_named_replicas_while_the_dns_is_down() -> anyhow::Result<()> {
+    on_machines("an outage of the DNS", |cluster| {
+        let (network, hosts) = (cluster.network()?, cluster.scratch().join("hosts"));
+        let mut entries = Vec::new();
+        for node in ["s1", "s2"] {
+            entries.push(format!(
+                "{} {node}.stor.test\n",
+                network.address(&machine_of(node))?
+            ));
+            restart_with(
+                cluster,
+                node,
+                "cd /\n",
+                &format!("cd /\nexport STOR_DATA_ADDRESS={node}.stor.test\n"),
+            )?;
+        }
+        fs::write(&hosts, entries.concat())?;
+        let bind = format!(r#"mount --bind {} /etc/hosts && exec "$@""#, hosts.display());
+        restart_with(
+            cluster,
+            CLIENT,
+            "setsid ",
+            &format!("setsid unshare --mount sh -c '{bind}' - "),
+        )?;
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer.wait_for(100)?;
+        ensure!(cluster.storctl_line("node describe s1")?.contains("s1.stor.test"));
+
+        fs::write(&hosts, "")?;
+        for node in ["s1", "s2"] {
+            cluster.kill(&[node])?;
+            volume.wait_membership(node, false)?;
+            cluster.start_again(&[node])?;
+            volume.wait_in_sync()?;
+            writer.wait_for(100)?;
+        }
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}
+
+#[test]
+fn leader_that_only_the_nodes_cannot_dial_hands_over() -> anyhow::Result<()> {
+    on_machines("a leader that nodes cannot reach", |cluster| {
+        let (network, leader) = (cluster.network()?, cluster.leader()?);
+        // The storage nodes share their machines with the controllers.
+        cluster.kill(&["s1", "s2", "s3", "k2"])?;
+        network.cut(vec![Cut::between(CLIENT, &machine_of(&leader), Traffic::Inbound)])?;
+        wait::until(wait::LONG, "another controller leads", || {
+            Ok(cluster.leader()? != leader)
+        })?;
+        cluster.wait_node(CLIENT, NodeState::Online)?;
+        network.heal_all()?;
+        cluster.start_again(&["s1", "s2", "s3", "k2"])?;
+        cluster.wait_healthy()
     })
 }

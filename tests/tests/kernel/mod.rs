@@ -21,6 +21,7 @@ mod thin_cleanup;
 mod thin_discard;
 mod thin_disks;
 mod thin_full;
+mod thin_large;
 mod thin_life;
 mod thin_repair;
 mod thin_scale;

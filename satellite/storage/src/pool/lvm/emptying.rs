@@ -48,6 +48,12 @@ impl ThinStore {
             return Ok(());
         }
         self.ensure_node(&lv.name)?;
+        if at == 0 {
+            tracing::info!(
+                volume = lv.name,
+                "emptying a large thin volume before its removal"
+            );
+        }
         let (step, started) = (self.chunk().unwrap_or(lv.size) * CHUNKS_PER_STEP, Instant::now());
         let mut discard = || -> io::Result<()> {
             let device = blockdev::open_exclusive(&self.node(&lv.name))?;
