@@ -190,6 +190,22 @@ fn scrub_and_move_read_shared_blocks_once() -> anyhow::Result<()> {
 }
 
 #[test]
+fn only_replica_moves_without_reading_each_snapshot() -> anyhow::Result<()> {
+    super::with("only_replica_moves_without_reading_each_snapshot", |cluster| {
+        let history = Aged::create(cluster, &["s1"])?.history(cluster, 20)?;
+        cluster.storctl_line("pool set sp01 --node s2 --tag for-db1")?;
+        let before = bytes_read(cluster)?;
+        cluster.storctl_line("replica move db1 --from s1 --to s2")?;
+        for (snapshot, _) in &history {
+            wait_for_snapshot_replicas(cluster, "db1", &snapshot.name, &["s2"])?;
+        }
+        let read = bytes_read(cluster)? - before;
+        ensure!(read < 6 * SIZE, "the move took {read} bytes of reads");
+        cluster.check_no_checksum_errors()
+    })
+}
+
+#[test]
 fn scrub_repairs_every_snapshot_that_shares_a_damaged_block() -> anyhow::Result<()> {
     super::with(
         "scrub_repairs_every_snapshot_that_shares_a_damaged_block",

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use stor_catalogue::checksums::CheckState;
 use stor_catalogue::replica::RemoveReplica;
 use stor_catalogue::schedule::{self, Content, PruneSnapshots};
@@ -144,6 +145,8 @@ impl Survivor {
 pub(super) struct GuardedRemovals {
     /// The snapshots that have had a check because a removal waits for it.
     checked: BTreeSet<SnapshotId>,
+    /// The checks that the pass requests at its end. A node reads shared blocks once for those that reach it together.
+    due: BTreeMap<SnapshotId, Vec<Action>>,
 }
 
 impl Task for GuardedRemovals {
@@ -162,24 +165,29 @@ impl Task for GuardedRemovals {
             for batch in submitted.unwrap_or_default().chunks(MAX_BATCH) {
                 result = result.and(self.remove(cluster, batch).await);
             }
+            let checks = std::mem::take(&mut self.due).into_values().flatten();
+            try_join_all(checks.map(|check| cluster.propose(check))).await?;
             result.map(|()| Vec::new())
         })
     }
 }
 
 impl GuardedRemovals {
-    /// Returns the checks that must precede the removal of a snapshot replica, which are none while they run, or `None` if
-    /// it need not wait. Replicas are read once if they are unverified, or if only one of them stays.
-    fn checks(&mut self, cluster: &Cluster, survivor: &Survivor) -> Option<Vec<Action>> {
+    /// Whether the removal of a snapshot replica must wait for checks, which are then due or running. Replicas are read once
+    /// if they are unverified, or if only one of them stays.
+    fn awaits_checks(&mut self, cluster: &Cluster, survivor: &Survivor) -> bool {
         let Survivor::MovedSnapshot(snapshot, volume) = survivor else {
-            return None;
+            return false;
         };
+        if self.due.contains_key(&snapshot.id) {
+            return true;
+        }
         let observed = cluster.observed.snapshot();
         let mut copies = judge(snapshot, Some(volume), &observed);
         copies.retain(|one| one.is_online && volume.has_checksums());
         let stays = |one: &Judged<'_>| !snapshot.is_surplus(volume, one.copy);
         if copies.iter().all(stays) {
-            return None;
+            return false;
         }
         if copies
             .iter()
@@ -187,7 +195,7 @@ impl GuardedRemovals {
         {
             copies.retain(stays);
             if copies.len() != 1 {
-                return None;
+                return false;
             }
         }
         if self.checked.len() >= MAX_REMEMBERED {
@@ -199,7 +207,7 @@ impl GuardedRemovals {
                     .snapshot_check(snapshot.id, one.id)
                     .is_some_and(|check| check.state.pending)
             };
-            return copies.iter().any(is_running).then(Vec::new);
+            return copies.iter().any(is_running);
         }
         let check = |one: &Judged<'_>| {
             Action::SnapshotChecked(SnapshotChecked {
@@ -215,7 +223,8 @@ impl GuardedRemovals {
                 unverified: false,
             })
         };
-        Some(copies.iter().map(check).collect())
+        self.due.insert(snapshot.id, copies.iter().map(check).collect());
+        true
     }
 
     async fn remove(&mut self, cluster: &Cluster, batch: &[(Action, u64)]) -> Result<(), ClusterError> {
@@ -234,10 +243,7 @@ impl GuardedRemovals {
             // Read again, because an earlier removal may have taken the survivor of this one.
             let survivor = Survivor::of(&mut cluster.session_read_view().await?, action, *decided).await?;
             let Some(survivor) = survivor else { continue };
-            if let Some(checks) = self.checks(cluster, &survivor) {
-                for check in checks {
-                    drop(cluster.propose(check).await?);
-                }
+            if self.awaits_checks(cluster, &survivor) {
                 continue;
             }
             let allowed = survivor.permit(&evidence, action.clone());
