@@ -6,6 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread;
+use std::time::Duration;
 
 /// A running relay. Dropping it closes its port.
 #[derive(Debug)]
@@ -18,6 +19,7 @@ pub struct Relay {
 struct State {
     bytes: AtomicU64,
     is_cut: AtomicBool,
+    is_hung: AtomicBool,
     is_dropped: AtomicBool,
 }
 
@@ -62,6 +64,11 @@ impl Relay {
     pub fn set_cut(&self, is_cut: bool) {
         self.state.is_cut.store(is_cut, SeqCst);
     }
+
+    /// While the relay hangs, it accepts connections but forwards nothing.
+    pub fn set_hung(&self, is_hung: bool) {
+        self.state.is_hung.store(is_hung, SeqCst);
+    }
 }
 
 impl State {
@@ -71,6 +78,9 @@ impl State {
         while let Ok(count @ 1..) = from.read(&mut buffer)
             && !self.is_cut.load(SeqCst)
         {
+            while self.is_hung.load(SeqCst) && !self.is_dropped.load(SeqCst) {
+                thread::sleep(Duration::from_millis(20));
+            }
             self.bytes.fetch_add(count as u64, SeqCst);
             if to.write_all(buffer.split_at(count).0).is_err() {
                 break;

@@ -33,7 +33,8 @@ pub(super) enum Kind {
     PowerOff,
     /// The machine is cut off, by the cuts with this number.
     Isolated(u32),
-    RemoteCut,
+    /// The bucket is cut off, or hangs.
+    RemoteDown,
 }
 
 impl World {
@@ -135,12 +136,14 @@ impl World {
         process::pause(pid, &dir).is_ok()
     }
 
-    pub(super) fn cut_remote(&mut self) -> bool {
-        let is_cut = self.site.remote.set_cut(true);
-        if is_cut {
-            self.record("r", Kind::RemoteCut);
+    pub(super) fn strike_remote(&mut self, fault: &str) -> bool {
+        match self.site.remote.relay() {
+            Some(relay) if fault == "cut-remote" => relay.set_cut(true),
+            Some(relay) => relay.set_hung(true),
+            None => return false,
         }
-        is_cut
+        self.record("r", Kind::RemoteDown);
+        true
     }
 
     /// Restarts a daemon with a wrong wall clock. `heal` restarts it with the right one.
@@ -222,7 +225,12 @@ impl World {
                     self.site.cluster.start_again(&[victim])?;
                 }
                 Kind::Isolated(number) => cluster.network()?.heal(*number)?,
-                Kind::RemoteCut => _ = self.site.remote.set_cut(false),
+                Kind::RemoteDown => {
+                    if let Some(relay) = self.site.remote.relay() {
+                        relay.set_cut(false);
+                        relay.set_hung(false);
+                    }
+                }
             }
         }
         Ok(was_overloaded || !ended.is_empty())

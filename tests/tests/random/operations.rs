@@ -211,7 +211,7 @@ pub(super) const OPERATIONS: &[(Group, u64, &str)] = &[
     (Network, 1, "saturate links"),
     (Network, 3, "isolate HOLDER|HOLDER|NODE|k1 all|control|data"),
     (Network, 1, "isolate c1|c1|c2|c3 inbound"),
-    (Remote, 1, "cut-remote"),
+    (Remote, 1, "cut-remote|hang-remote"),
     (Disks, 1, "break-disk HOLDER"),
     (Power, 2, "cut-power HOLDER"),
     (Power, 2, "write ATTACHED OFFSET 64; cut-power HOLDER; heal HOLDER"),

@@ -66,8 +66,8 @@ impl Remote {
         )
     }
 
-    /// Cuts the cluster off from the bucket, or connects it again. Returns false for a directory.
-    pub(super) fn set_cut(&self, is_cut: bool) -> bool {
-        self.s3.as_ref().inspect(|s3| s3.relay.set_cut(is_cut)).is_some()
+    /// The cluster's way to the bucket. A directory has none.
+    pub(super) fn relay(&self) -> Option<&Relay> {
+        self.s3.as_ref().map(|s3| &s3.relay)
     }
 }

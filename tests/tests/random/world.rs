@@ -243,7 +243,7 @@ impl World {
             ] => self.begin(fault, daemon)?,
             ["cut-power", ..] => self.cut_power(&words[1..])?,
             ["isolate", daemon, traffic] => self.isolate(daemon, traffic)?,
-            ["cut-remote"] => self.cut_remote(),
+            [fault @ ("cut-remote" | "hang-remote")] => self.strike_remote(fault),
             ["reinstall", node] => self.reinstall(node)?,
             ["saturate", what @ ("disks" | "links")] => self.saturate(what)?,
             ["grow-disk", node] => self.site.grow_disk(node)?,
