@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fmt, thread};
 
 use stor_backup::job::{Failure, Operation, Reply, Request, Response};
 use stor_backup::{Patience, Repository};
 use stor_host::lock;
 use stor_proto::satellite::{self as proto, from_satellite};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 /// Time limit for a request, including its wait for a permit. The leader waits a little longer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of requests that may open one remote at a time, because deriving a key from a passphrase takes much memory.
-/// The leader limits the number of waiting ones.
-const MAX_OPENING: usize = 2;
+/// The number of requests that may use one remote at a time. The leader limits the number of waiting ones.
+const MAX_RUNNING: usize = 8;
 
-/// The permits of each remote that is being opened, by URL. A remote that hangs has only its own.
+/// The permits of each remote that is in use, by URL. A remote that hangs has only its own.
 static PERMITS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
 fn permits(url: &str) -> Arc<Semaphore> {
@@ -25,7 +25,7 @@ fn permits(url: &str) -> Arc<Semaphore> {
     all.retain(|_, permits| Arc::strong_count(permits) > 1);
     Arc::clone(
         all.entry(url.to_owned())
-            .or_insert_with(|| Arc::new(Semaphore::new(MAX_OPENING))),
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_RUNNING))),
     )
 }
 
@@ -53,23 +53,45 @@ async fn perform(encoded: &[u8]) -> Response {
         message: "the node cannot decode the request".to_owned(),
         remedy: "upgrade the satellites".to_owned(),
     })?;
-    let (permit, creates) = (
-        permits(&settings.url).acquire_owned().await,
-        matches!(operation, Operation::Create),
-    );
-    // This outlasts the request's time limit. Otherwise, each request to a share that hangs would block one more thread.
-    let opening = tokio::spawn(async move {
+    let permit = permits(&settings.url).acquire_owned().await;
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let (mut sender, response) = oneshot::channel();
+    // A share that hangs keeps the threads that use it. So each request has its own, and keeps its permit until they have ended.
+    let run = move || {
         let _permit = permit;
-        if creates {
-            Repository::create(&settings, Patience::Interactive).await
-        } else {
-            Repository::open(&settings, Patience::Interactive).await
-        }
-    });
-    let repository = opening.await.map_err(|error| Failure {
+        let runtime = match runtime() {
+            Ok(runtime) => runtime,
+            Err(error) => return drop(sender.send(Err(local(error)))),
+        };
+        let result = runtime.block_on(Box::pin(async {
+            let repository = if matches!(operation, Operation::Create) {
+                Repository::create(&settings, Patience::Interactive).await?
+            } else {
+                Repository::open(&settings, Patience::Interactive).await?
+            };
+            tokio::select! {
+                biased;
+                () = sender.closed() => Err(local("the request has timed out")),
+                response = execute(&repository, operation) => response,
+            }
+        }));
+        drop(sender.send(result));
+    };
+    thread::Builder::new()
+        .name("remote-request".to_owned())
+        .spawn(run)
+        .map_err(local)?;
+    response.await.map_err(local)?
+}
+
+fn local(error: impl fmt::Display) -> Failure {
+    Failure {
         message: error.to_string(),
         remedy: "retry".to_owned(),
-    })??;
+    }
+}
+
+async fn execute(repository: &Repository, operation: Operation) -> Response {
     let mut reply = Reply {
         repository_id: Some(repository.id()),
         ..Reply::default()

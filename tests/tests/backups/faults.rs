@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
+use std::thread;
 
 use anyhow::{Context as _, ensure};
 use stor_api::calls;
@@ -241,6 +242,12 @@ fn remote_that_hangs_stops_no_other() -> anyhow::Result<()> {
             let jobs = cluster.storctl_line("backup jobs -o json")?;
             Ok(jobs.contains("waiting for the running jobs of remote hung"))
         })?;
+        // Each request leaves a thread of its node in the share.
+        thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| (0..6).for_each(|_| drop(cluster.storctl_line("backup list --remote hung"))));
+            }
+        });
         let result = cluster.storctl_line("backup create db1@now --remote r");
         share.release();
         result.map(drop)
