@@ -11,7 +11,7 @@ pub fn https(address: &str) -> String {
 
 /// Returns the status that rejects a request on a non-leader. It includes the leader's address, if known.
 pub(crate) fn not_leader(cluster: &Cluster) -> Status {
-    let mut status = Status::failed_precondition("this controller is not the leader");
+    let mut status = Status::failed_precondition(ClusterError::NotLeader.to_string());
     let leadership = cluster.raft.leadership().borrow().clone();
     if let Some(leader) = leadership.leader.filter(|_| !leadership.is_self)
         && let Ok(address) = https(&leader.peer_address).parse()

@@ -21,7 +21,7 @@ use stor_proto::satellite::Hello;
 use tonic::{Code, Status};
 
 use super::wire;
-use crate::cluster::{Claim, Cluster, Outgoing, ProbeResult, error_status};
+use crate::cluster::{Claim, Cluster, ClusterError, Outgoing, ProbeResult, error_status};
 use crate::security::enrollment;
 
 /// Version of the session protocol.
@@ -117,7 +117,9 @@ pub(super) fn record_outcome(cluster: &Cluster, peer: &Peer, error: Option<&Stat
     let Some(status) = error else {
         return refusals.clear(&peer.who);
     };
+    // A leader that cannot confirm its leadership still takes itself for one.
     if cluster.is_leader()
+        && status.message() != ClusterError::NotLeader.to_string()
         && matches!(
             status.code(),
             Code::FailedPrecondition | Code::PermissionDenied | Code::ResourceExhausted
