@@ -142,7 +142,7 @@ tests:
           - exp_labels: { severity: warning, node: s1 }
             exp_annotations:
               summary: Stor node s1 is offline
-              description: Start its satellite, and check that it can reach a controller.
+              description: Start its satellite, and check that it can reach every controller.
       - { eval_time: 20m, alertname: StorNodeOffline, exp_alerts: *StorNodeOffline }
       - { eval_time: 22m, alertname: StorNodeOffline, exp_alerts: *StorNodeOffline }
       - { eval_time: 30m, alertname: StorNodeOffline, exp_alerts: [] }
@@ -159,7 +159,7 @@ tests:
           - exp_labels: { severity: warning, node: k1, tenant: kc1 }
             exp_annotations:
               summary: Stor node k1 is offline
-              description: Start its satellite, and check that it can reach a controller.
+              description: Start its satellite, and check that it can reach every controller.
 
   - name: "StorPoolNearlyFull: a pool passes 80 % and then 90 %"
     interval: 1m

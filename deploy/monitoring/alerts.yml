@@ -71,7 +71,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Stor node {{ $labels.node }} is offline
-          description: Start its satellite, and check that it can reach a controller.
+          description: Start its satellite, and check that it can reach every controller.
       - alert: StorPoolNearlyFull
         expr: |
           max by (cluster, node, pool) (last_over_time(stor_pool_free_bytes[2m]))

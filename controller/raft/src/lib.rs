@@ -50,6 +50,7 @@ mod storage_suite;
 pub use application::{Application, migrator};
 pub use directory::DirectoryError;
 pub use forward::ForwardError;
+pub use log::disk_watch::DiskHangs;
 pub use membership::join::{JoinError, join};
 pub use membership::{MemberInfo, MembershipError};
 pub use network::channel::MAX_RESPONSE_BODY_BYTES;

@@ -89,6 +89,11 @@ impl Timing {
         self.election_max * 3
     }
 
+    /// Returns the time after which a write to the log counts as hung. A proposal has timed out by then.
+    pub(crate) fn max_write_time(self) -> Duration {
+        self.max_failover_time() * 2
+    }
+
     /// Builds the openraft configuration for a node with these options.
     pub(crate) fn configuration(self, options: &Options) -> Result<openraft::Config, openraft::ConfigError> {
         openraft::Config {

@@ -57,8 +57,12 @@ impl<A: Application> PeerService<A> {
     }
 
     /// Checks that this node is the intended recipient. Another node may have taken over the address, or this
-    /// node may have lost its log. In both cases it must not respond in place of the intended member.
+    /// node may have lost its log. In both cases it must not respond in place of the intended member. Nor does it
+    /// respond while its disk hangs.
     fn check_addressee(&self, to: Option<&proto::Addressee>) -> Result<(), Status> {
+        self.node
+            .check_disk()
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let me = self.node.addressee();
         match to {
             Some(to) if *to == me => Ok(()),

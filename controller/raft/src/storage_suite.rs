@@ -12,6 +12,7 @@ use crate::application::Application;
 use crate::applied_state;
 use crate::database::{self, CATALOGUE};
 use crate::log::LogStore;
+use crate::log::disk_watch::DiskWatch;
 use crate::log::file;
 use crate::node::startup::start_log;
 use crate::snapshot::SnapshotStore;
@@ -44,7 +45,13 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine<NoopApplication>, TempDir> 
         let (guard, _released) = mpsc::channel(1);
         let log = dir.path().join("log.db");
         let (conn, log_state) = file::open(&log, 1).await.unwrap();
-        let store = start_log(&log, conn, &log_state, guard.clone());
+        let store = start_log(
+            &log,
+            conn,
+            &log_state,
+            DiskWatch::new(std::time::Duration::MAX),
+            guard.clone(),
+        );
         let catalogue = dir.path().join("catalogue.db");
         let mut conn = database::open(&catalogue, CATALOGUE).await.unwrap();
         database::migrate(&mut conn, &catalogue, NoopApplication::migrator())

@@ -232,6 +232,19 @@ impl Failure {
         .outcome(Outcome::NotDone)
     }
 
+    /// Clients turn to another controller, as they do from one that is cut off.
+    pub(super) fn disk_hangs(controller: &str, hang: stor_raft::DiskHangs) -> Self {
+        Self::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "no-quorum",
+            format!("controller {controller} takes no part in the cluster: {hang}"),
+        )
+        .remedy(
+            "check the disk and the file system of its data directory; it continues by itself when they work",
+        )
+        .outcome(Outcome::NotDone)
+    }
+
     pub(super) fn into_problem(self) -> Problem {
         *self.problem
     }

@@ -7,11 +7,12 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use stor_api::calls;
 use stor_api::objects::{NodeState, PoolChange, VolumeState};
+use stor_tests::clients::run_ok;
 use stor_tests::cluster::{self, CLIENT, Cluster, POOL, machine_of};
 use stor_tests::network::{self, Cut, DATA_PORT, Network, Traffic};
 use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
-use stor_tests::{process, skip, wait};
+use stor_tests::{process, reflink, skip, wait};
 
 pub(super) fn on_machines(
     name: &str,
@@ -310,5 +311,39 @@ fn leader_that_only_the_nodes_cannot_dial_hands_over() -> anyhow::Result<()> {
         network.heal_all()?;
         cluster.start_again(&["s1", "s2", "s3", "k2"])?;
         cluster.wait_healthy()
+    })
+}
+
+#[test]
+fn leader_whose_disk_hangs_is_replaced_and_reported() -> anyhow::Result<()> {
+    if let Some(missing) = reflink::EXT4.missing() {
+        skip::skipped("a controller whose disk hangs", &missing);
+        return Ok(());
+    }
+    cluster::with_three_controllers(|cluster| {
+        let (state, old) = (cluster.dir().join("c1"), cluster.scratch().join("c1"));
+        let state_path = state.to_string_lossy();
+        cluster.terminate("c1")?;
+        fs::rename(&state, &old)?;
+        fs::create_dir(&state)?;
+        reflink::EXT4.mount_with_size(&state, 256 << 20)?;
+        run_ok("cp", &["-aT", &old.to_string_lossy(), &state_path])?;
+        cluster.start_again(&["c1"])?;
+        cluster.wait_healthy()?;
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        cluster.storctl_line("controller transfer-leader c1")?;
+
+        run_ok("fsfreeze", &["--freeze", &state_path])?;
+        let served = cluster
+            .kill(&["s2"])
+            .and_then(|()| writer.wait_for(100))
+            .and_then(|()| cluster.wait_check("CONTROLLER_DOWN"));
+        run_ok("fsfreeze", &["--unfreeze", &state_path])?;
+        ensure!(served?.objects == ["controller/c1"]);
+        cluster.start_again(&["s2"])?;
+        cluster.wait_healthy()?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
     })
 }

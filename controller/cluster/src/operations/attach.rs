@@ -268,7 +268,7 @@ async fn transport_for(
             AttachObstacle::NodeOffline,
             format!("node {} is not connected", node.name),
             "The attach request cannot be delivered to its satellite.",
-            "start stor-satellite on the node and check that it can reach a controller",
+            "start stor-satellite on the node and check that it can reach every controller",
         ));
     }
     let report = view.observations.node(&node.name);

@@ -147,8 +147,8 @@ fn controllers(controllers: &[Controller]) -> Vec<Check> {
             format!("controller {} is not reachable from the leader", c.name),
             format!("controller/{}", c.name),
             &format!(
-                "start stor-controller on its host; if the host is permanently lost, run storctl \
-                 controller remove {}, then add a new controller: storctl controller add NAME",
+                "start stor-controller on its host, or ask its /readyz if it runs; if the host is permanently lost, run \
+                 storctl controller remove {}, then add a new controller: storctl controller add NAME",
                 c.name
             ),
         )
@@ -199,7 +199,7 @@ fn nodes(nodes: &[Node], disposable: &BTreeSet<&str>) -> Vec<Check> {
                     Severity::Warning,
                     format!("node {} is not connected{since}", node.name),
                     format!("node/{}", node.name),
-                    "start stor-satellite on the node and check that it can reach a controller",
+                    "start stor-satellite on the node and check that it can reach every controller",
                 ))
             }
         })

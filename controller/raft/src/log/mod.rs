@@ -5,6 +5,7 @@
 //! durable. Replication and apply almost always find their entries in memory; entries for a member that lags
 //! far behind are read from the file.
 
+pub(super) mod disk_watch;
 pub(super) mod file;
 pub(super) mod writer;
 

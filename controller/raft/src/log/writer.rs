@@ -12,6 +12,7 @@ use sqlx::SqliteConnection;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::log::Shared;
+use crate::log::disk_watch::DiskWatch;
 use crate::log::file::{self, EntryRow};
 use crate::storage_error::OrFatal;
 use crate::type_config::{LogId, TypeConfig, Vote};
@@ -50,6 +51,7 @@ pub(crate) async fn run<H: Send>(
     mut conn: WriteConnection,
     shared: Arc<Shared>,
     mut queue: mpsc::Receiver<Operation>,
+    disk: DiskWatch,
     guard: H,
 ) {
     let mut failed: Option<String> = None;
@@ -70,11 +72,11 @@ pub(crate) async fn run<H: Send>(
                     flushed: vec![flushed],
                 };
                 next = batch.gather(&mut queue);
-                batch.write(&mut conn, &shared, &mut failed).await;
+                disk.during(batch.write(&mut conn, &shared, &mut failed)).await;
             }
             Operation::Change { change, done } => {
                 let result = match check_not_failed(failed.as_ref()) {
-                    Ok(()) => apply(&mut conn, &change).await,
+                    Ok(()) => disk.during(apply(&mut conn, &change)).await,
                     Err(error) => Err(error),
                 };
                 record_failure(&result, &mut failed);

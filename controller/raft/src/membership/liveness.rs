@@ -1,8 +1,13 @@
 //! Leader and quorum liveness, derived from this node's recent contacts with other members.
 
-use crate::{Application, Node, PeerInfo};
+use crate::{Application, DiskHangs, Node, PeerInfo};
 
 impl<A: Application> Node<A> {
+    /// Fails while this node can store nothing.
+    pub fn check_disk(&self) -> Result<(), DiskHangs> {
+        self.inner.disk.check()
+    }
+
     /// Detects loss of quorum. Returns the voters that have been silent for longer than an election takes, if
     /// the remaining voters are not a majority and no leader is in contact. Nothing can be committed until
     /// some of them reconnect. Returns `None` while a leader is in contact or can still be elected.

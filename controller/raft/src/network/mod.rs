@@ -25,6 +25,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::PeerInfo;
+use crate::log::disk_watch::DiskWatch;
 use crate::network::address_book::AddressBook;
 use crate::network::channel::{Channels, is_unreachable};
 use crate::network::contacts::Contacts;
@@ -50,16 +51,24 @@ pub(crate) struct Network {
     addresses: AddressBook,
     channels: Channels,
     contacts: Contacts,
+    disk: DiskWatch,
     acknowledged: Acknowledged,
 }
 
 impl Network {
-    pub(crate) fn new(from: u64, addresses: AddressBook, channels: Channels, contacts: Contacts) -> Self {
+    pub(crate) fn new(
+        from: u64,
+        addresses: AddressBook,
+        channels: Channels,
+        contacts: Contacts,
+        disk: DiskWatch,
+    ) -> Self {
         Self {
             from,
             addresses,
             channels,
             contacts,
+            disk,
             acknowledged: Acknowledged::default(),
         }
     }
@@ -79,6 +88,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             addresses: self.addresses.clone(),
             channels: self.channels.clone(),
             contacts: self.contacts.clone(),
+            disk: self.disk.clone(),
             acknowledged: Arc::clone(&self.acknowledged),
         }
     }
@@ -93,6 +103,7 @@ pub(crate) struct MemberClient {
     addresses: AddressBook,
     channels: Channels,
     contacts: Contacts,
+    disk: DiskWatch,
     acknowledged: Acknowledged,
 }
 
@@ -110,6 +121,7 @@ struct LostEntries {
 
 impl MemberClient {
     fn client(&self) -> Result<PeerClient<Channel>, Unreachable<TypeConfig>> {
+        self.disk.check().map_err(|error| Unreachable::new(&error))?;
         self.channels
             .client(&self.addresses.current(&self.peer).peer_address)
             .map_err(|error| Unreachable::new(&error))

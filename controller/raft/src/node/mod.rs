@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::startup::Files;
 use crate::directory::Directory;
+use crate::log::disk_watch::DiskWatch;
 use crate::network::Network;
 use crate::network::address_book::AddressBook;
 use crate::network::channel::Channels;
@@ -83,6 +84,7 @@ pub(crate) struct Inner<A: Application> {
     pub(crate) addresses: AddressBook,
     pub(crate) channels: Channels,
     pub(crate) contacts: Contacts,
+    pub(crate) disk: DiskWatch,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) stop: CancellationToken,
     /// Random id generated when the log was created.
@@ -134,7 +136,8 @@ impl<A: Application> Node<A> {
             guard.clone(),
         );
         let (applied_index, writer) = (machine.subscribe_applied(), machine.writer());
-        let store = start_log(&directory.log(), log, &log_state, guard);
+        let disk = DiskWatch::new(options.timing.max_write_time());
+        let store = start_log(&directory.log(), log, &log_state, disk.clone(), guard);
         let channels = Channels::new(&options.trust);
         let contacts = Contacts::default();
         let addresses = AddressBook::default();
@@ -143,6 +146,7 @@ impl<A: Application> Node<A> {
             addresses.clone(),
             channels.clone(),
             contacts.clone(),
+            disk.clone(),
         );
         let raft = match Raft::new(options.peer.id, Arc::new(config), network, store, machine).await {
             Ok(raft) => raft,
@@ -171,6 +175,7 @@ impl<A: Application> Node<A> {
             addresses,
             channels,
             contacts,
+            disk,
             leadership,
             stop,
             incarnation: log_state.incarnation,

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use crate::applied_state::{self, Applied};
 use crate::database::{self, CATALOGUE, DatabaseError};
 use crate::directory::{Directory, ShutdownGuard};
+use crate::log::disk_watch::DiskWatch;
 use crate::log::file::{self, LogFileError, LogState};
 use crate::log::writer;
 use crate::log::{LogStore, Shared};
@@ -240,6 +241,7 @@ pub(crate) fn start_log(
     path: &Path,
     conn: WriteConnection,
     state: &LogState,
+    disk: DiskWatch,
     guard: ShutdownGuard,
 ) -> LogStore {
     let file = SqlitePoolOptions::new()
@@ -249,7 +251,7 @@ pub(crate) fn start_log(
         .connect_lazy_with(database::options(path).read_only(true));
     let shared = Arc::new(Shared::new(state, file));
     let (writer, queue) = mpsc::channel(writer::QUEUE_CAPACITY);
-    tokio::spawn(writer::run(conn, Arc::clone(&shared), queue, guard));
+    tokio::spawn(writer::run(conn, Arc::clone(&shared), queue, disk, guard));
     LogStore::new(shared, writer)
 }
 

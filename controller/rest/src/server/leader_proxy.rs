@@ -184,6 +184,9 @@ impl LeaderProxy {
     /// a controller that was itself stalled has had no contact with its peers and regains it shortly
     /// afterwards.
     pub(crate) async fn no_quorum(&self) -> Option<Failure> {
+        if let Err(hang) = self.cluster.raft.check_disk() {
+            return Some(Failure::disk_hangs(&self.cluster.raft.me().name, hang));
+        }
         self.cluster.raft.quorum_lost()?;
         tokio::time::sleep(QUORUM_RECHECK_DELAY).await;
         let unreachable = self.cluster.raft.quorum_lost()?;
