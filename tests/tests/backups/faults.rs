@@ -7,7 +7,7 @@ use std::thread;
 use anyhow::{Context as _, ensure};
 use stor_api::calls;
 use stor_api::client::BackupRef;
-use stor_api::objects::{BackupJob, BackupSpec, RestoreSpec, VolumeState};
+use stor_api::objects::{BackupJob, BackupJobKind, BackupSpec, RestoreSpec, VolumeState};
 use stor_test_support::lossy;
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::volume::{self, Volume};
@@ -251,5 +251,21 @@ fn remote_that_hangs_stops_no_other() -> anyhow::Result<()> {
         let result = cluster.storctl_line("backup create db1@now --remote r");
         share.release();
         result.map(drop)
+    })
+}
+
+#[test]
+fn backup_under_the_name_of_a_deleted_one_follows_its_purge() -> anyhow::Result<()> {
+    let target = Target::directory()?;
+    cluster::with(|cluster| {
+        prepare(cluster, &target, 1)?;
+        back_up(cluster, "db1@b")?;
+        cluster.storctl_line("backup delete db1@b --remote r --yes")?;
+        back_up(cluster, "db1@b")?;
+        let jobs: serde_json::Value = serde_json::from_str(&cluster.storctl_line("backup jobs -o json")?)?;
+        let jobs: Vec<BackupJob> = serde_json::from_value(jobs.get("items").context("no items")?.clone())?;
+        let last = jobs.iter().max_by_key(|job| &job.id).context("no job")?;
+        ensure!(last.kind == BackupJobKind::Backup, "{jobs:?}");
+        cluster.storctl_line("backup verify db1@b --remote r").map(drop)
     })
 }

@@ -290,12 +290,15 @@ pub fn create<'a>(
             volume: volume.clone(),
             name: name.clone(),
         };
-        let job = new_job(remote, new);
-        let action = if spec.full {
-            Action::CreateFullBackup(job)
-        } else {
-            Action::CreateBackup(job)
+        let creation = || {
+            let job = new_job(remote, new.clone());
+            if spec.full {
+                Action::CreateFullBackup(job)
+            } else {
+                Action::CreateBackup(job)
+            }
         };
+        let action = creation();
         let mut view = ctx.read_view().await?;
         view.check(&action).await??;
         let existing = snapshot::snapshot_named(view.rows(), volume, name)
@@ -355,9 +358,10 @@ pub fn create<'a>(
             Some(_) => format!("back up snapshot {backup} to remote {remote}"),
             None => format!("take snapshot {backup} and back it up to remote {remote}"),
         };
+        // The job gets its ID only now, because it waits only for a purge with a lower one.
         let mut queued = queue(
             ctx,
-            action,
+            creation(),
             (remote, BackupJobKind::Backup, &backup),
             step,
             options,
