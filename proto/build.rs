@@ -17,6 +17,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // The leader passes these on without a copy.
         .bytes(".stor.satellite.v1.ChunkRequest.data")
         .bytes(".stor.satellite.v1.ChunkResponse.data")
+        .bytes(".stor.satellite.v1.TunnelData.data")
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -341,9 +341,10 @@ fn main() -> ExitCode {
             "info,openraft=error,rustls=error"
         }
     };
-    if let Err(error) = stor_host::logging::init(default_filter) {
-        return report_fatal(&error.to_string());
-    }
+    let log = match stor_host::logging::init(default_filter) {
+        Ok(log) => log,
+        Err(error) => return report_fatal(&error.to_string()),
+    };
     // Two threads are enough for a controller with thousands of volumes; more would only cost memory. The API
     // has its own runtime.
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -353,6 +354,8 @@ fn main() -> ExitCode {
         .build()
         .map_err(|error| anyhow::anyhow!("cannot start the async runtime: {error}"));
     let result = runtime.and_then(|runtime| runtime.block_on(execute(cli.command)));
+    // The fatal error must be the last line.
+    drop(log);
     match result {
         Ok(()) => ExitCode::SUCCESS,
         // The error message already includes its causes.

@@ -277,6 +277,7 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
     let stop = cluster.stopping.clone();
     let handler: Arc<dyn PeerHandler> = Arc::clone(&proxy) as Arc<dyn PeerHandler>;
     let satellites = Routes::new(session::SizeLimitedService::new(Arc::clone(&cluster)))
+        .add_service(session::RelayService::server(Arc::clone(&cluster)))
         .add_service(signing_key_sync::Service::new(Arc::clone(&cluster)))
         .add_service(enrollment::Service::new(Arc::clone(&cluster)));
     let peer_server = tokio::spawn(async move {

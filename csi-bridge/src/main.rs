@@ -250,7 +250,7 @@ fn client(args: &ControllerArgs) -> anyhow::Result<ApiClient> {
 }
 
 fn run(command: Command) -> anyhow::Result<()> {
-    logging::init(logging::DEFAULT_FILTER)?;
+    let _log = logging::init(logging::DEFAULT_FILTER)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
         .enable_all()

@@ -98,3 +98,6 @@ pub mod local {
 pub mod csi {
     tonic::include_proto!("csi.v1");
 }
+
+/// The gRPC metadata key for the leader's address, `https://host:port`.
+pub const LEADER_KEY: &str = "stor-leader";

@@ -358,7 +358,7 @@ fn run_engine(engine: &Engine) -> anyhow::Result<()> {
             socket.context("cannot take over an inherited NBD connection")?,
         ));
     }
-    logging::init(logging::DEFAULT_FILTER)?;
+    let _log = logging::init(logging::DEFAULT_FILTER)?;
     raise_file_limit();
     // The engine is started as /proc/self/exe and would otherwise appear as "exe" in process lists.
     rustix::thread::set_name(c"stor-engine").context("cannot set the process name")?;
@@ -374,7 +374,7 @@ fn run_engine(engine: &Engine) -> anyhow::Result<()> {
 }
 
 fn run_agent(run: Run) -> anyhow::Result<()> {
-    logging::init(logging::DEFAULT_FILTER)?;
+    let _log = logging::init(logging::DEFAULT_FILTER)?;
     raise_file_limit();
     if let Some(warning) = run.port_warning() {
         tracing::warn!("{warning}");

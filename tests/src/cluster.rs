@@ -62,6 +62,7 @@ const TIMEOUTS_VAR: &str = "STOR_TEST_TIMEOUTS";
 pub struct Setup {
     controllers: &'static [&'static str],
     timeouts: Option<&'static str>,
+    has_host_names: bool,
 }
 
 impl Setup {
@@ -69,11 +70,13 @@ impl Setup {
     pub const ONE_CONTROLLER: Self = Self {
         controllers: &["c1"],
         timeouts: None,
+        has_host_names: false,
     };
     /// All of [`CONTROLLERS`].
     pub const THREE_CONTROLLERS: Self = Self {
         controllers: &CONTROLLERS,
         timeouts: None,
+        has_host_names: false,
     };
 
     const WITHOUT_TRASH: Self = Self::ONE_CONTROLLER.with_timeouts("default-trash=0");
@@ -82,6 +85,14 @@ impl Setup {
     #[must_use]
     pub const fn with_timeouts(mut self, timeouts: &'static str) -> Self {
         self.timeouts = Some(timeouts);
+        self
+    }
+
+    /// Lets the storage nodes on simulated machines announce host names, which [`Cluster::set_dns`] controls. The
+    /// mounts of the daemons are then invisible to the test.
+    #[must_use]
+    pub const fn with_host_names(mut self) -> Self {
+        self.has_host_names = true;
         self
     }
 
@@ -176,6 +187,13 @@ pub fn with_machines_and_disks(
         Cluster::start_on_machines(Setup::THREE_CONTROLLERS, prepare)?,
         test,
     )
+}
+
+/// Like [`with_machines`], with [`Setup::with_host_names`].
+pub fn with_named_machines(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let prepare = |dir: &Path| machines::create_disks(dir, machines::DISK_BYTES);
+    let setup = Setup::THREE_CONTROLLERS.with_host_names();
+    run_test(Cluster::start_on_machines(setup, prepare)?, test)
 }
 
 fn run_test(

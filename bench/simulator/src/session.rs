@@ -70,7 +70,7 @@ fn leader_hint(error: &anyhow::Error) -> Option<String> {
     let leader = error
         .downcast_ref::<tonic::Status>()?
         .metadata()
-        .get("stor-leader")?;
+        .get(stor_proto::LEADER_KEY)?;
     leader.to_str().ok().map(str::to_owned)
 }
 

@@ -212,6 +212,7 @@ mod tests {
             peer_address: "https://127.0.0.1:3400".into(),
             role,
             online,
+            refusal: None,
             lag: None,
         };
         Status {

@@ -21,7 +21,7 @@ pub(crate) fn tone(word: &str) -> &'static str {
         "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" | "done"
         | "serving" | "primary" | "standby" | "accepted" | "delivered" | "upgraded" => "good",
         "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" | "unavailable"
-        | "conflict" => "bad",
+        | "conflict" | "refused" => "bad",
         "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending"
         | "running" | "queued" | "promoting" | "demoting" | "rejoining" => "neutral",
         _ => "warn",

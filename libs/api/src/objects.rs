@@ -132,9 +132,23 @@ pub struct Controller {
     pub role: ControllerRole,
     /// Whether the leader has had recent contact with the controller.
     pub online: bool,
+    /// Why it is refused, if it runs but cannot connect. The status has the remedy.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub refusal: Option<String>,
     /// Number of log entries by which the controller lags behind the leader, if known.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub lag: Option<u64>,
+}
+
+impl Controller {
+    /// The state as people read it.
+    pub fn state_name(&self) -> &'static str {
+        match (self.online, &self.refusal) {
+            (true, _) => "online",
+            (false, Some(_)) => "refused",
+            (false, None) => "offline",
+        }
+    }
 }
 
 /// Severity of an event or health check.

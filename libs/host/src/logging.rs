@@ -1,14 +1,20 @@
 //! Log setup for the daemons: text on standard error, filtered by `STOR_LOG`.
+//!
+//! A thread of its own writes the lines, so that a hung disk or a stopped reader of the log stops nothing else.
 
 use std::io::{self, IsTerminal as _};
 
 use thiserror::Error;
+use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 
 /// The filter of a daemon that needs no other. rustls warns about every unexpected message, and any client
 /// that reaches a port can send those.
 pub const DEFAULT_FILTER: &str = "info,rustls=error";
+
+/// Further lines are dropped while this many wait to be written. Each engine has such a queue, at 32 bytes a slot.
+const MAX_WAITING_LINES: usize = 2048;
 
 /// `STOR_LOG` is not a valid filter. The message includes the cause.
 #[derive(Debug, Error)]
@@ -18,19 +24,24 @@ pub struct FilterError {
     cause: ParseError,
 }
 
-/// Installs the global subscriber. `default_filter` applies when `STOR_LOG` is not set.
+/// Installs the global subscriber. `default_filter` applies when `STOR_LOG` is not set. Dropping the guard
+/// writes the waiting lines, and ends the log.
 ///
 /// # Panics
 ///
 /// If the process already has a global subscriber.
-pub fn init(default_filter: &str) -> Result<(), FilterError> {
+pub fn init(default_filter: &str) -> Result<WorkerGuard, FilterError> {
     let directives = std::env::var("STOR_LOG").unwrap_or_else(|_| default_filter.to_owned());
+    let (writer, guard) = NonBlockingBuilder::default()
+        .buffered_lines_limit(MAX_WAITING_LINES)
+        .thread_name("log")
+        .finish(io::stderr());
     tracing_subscriber::fmt()
         .with_env_filter(filter(directives)?)
-        .with_writer(io::stderr)
+        .with_writer(writer)
         .with_ansi(io::stderr().is_terminal())
         .init();
-    Ok(())
+    Ok(guard)
 }
 
 fn filter(directives: String) -> Result<EnvFilter, FilterError> {

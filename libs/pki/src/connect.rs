@@ -12,6 +12,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::{InvalidDnsNameError, ServerName};
 use socket2::{SockRef, TcpKeepalive};
 use stor_host::lookup;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -72,6 +73,19 @@ impl Connector {
         Self::unauthenticated(ServerTrust::AcceptAll)
     }
 
+    /// Makes the TLS handshake on an open connection. Cancel-safe.
+    pub async fn secure<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+    ) -> io::Result<TokioIo<TlsStream<S>>> {
+        let config = match &self.settings {
+            Settings::Member(trust) => trust.client(),
+            Settings::Unauthenticated(config) => Arc::clone(config),
+        };
+        let handshake = TlsConnector::from(config).connect(self.expected.clone(), stream);
+        handshake.await.map(TokioIo::new)
+    }
+
     fn unauthenticated(server_trust: ServerTrust) -> Result<Self, TrustError> {
         Ok(Self {
             settings: Settings::Unauthenticated(Arc::new(tls::unauthenticated_client(server_trust)?)),
@@ -90,26 +104,24 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let config = match &self.settings {
-            Settings::Member(trust) => trust.client(),
-            Settings::Unauthenticated(config) => Arc::clone(config),
-        };
-        let expected = self.expected.clone();
-        Box::pin(async move {
-            let (Some(host), Some(port)) = (uri.host(), uri.port_u16()) else {
-                let message = format!("{uri} must include a host and a port");
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
-            };
-            let address = format!("{host}:{port}");
-            let addresses = match lookup::known(&address) {
-                Ok(addresses) => addresses,
-                Err(_) => tokio::task::spawn_blocking(move || lookup::resolve(&address)).await??,
-            };
-            let stream = TcpStream::connect(addresses.as_slice()).await?;
-            stream.set_nodelay(true)?;
-            enable_keepalive(&stream)?;
-            let stream = TlsConnector::from(config).connect(expected, stream).await?;
-            Ok(TokioIo::new(stream))
-        })
+        let connector = self.clone();
+        Box::pin(async move { connector.secure(connect_tcp(&uri).await?).await })
     }
+}
+
+/// Opens a TCP connection to the host and the port of `uri`. Cancel-safe.
+pub async fn connect_tcp(uri: &Uri) -> io::Result<TcpStream> {
+    let (Some(host), Some(port)) = (uri.host(), uri.port_u16()) else {
+        let message = format!("{uri} must include a host and a port");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+    };
+    let address = format!("{host}:{port}");
+    let addresses = match lookup::known(&address) {
+        Ok(addresses) => addresses,
+        Err(_) => tokio::task::spawn_blocking(move || lookup::resolve(&address)).await??,
+    };
+    let stream = TcpStream::connect(addresses.as_slice()).await?;
+    stream.set_nodelay(true)?;
+    enable_keepalive(&stream)?;
+    Ok(stream)
 }

@@ -282,7 +282,7 @@ async fn call_leader(
             };
             let leader = status
                 .metadata()
-                .get("stor-leader")
+                .get(stor_proto::LEADER_KEY)
                 .and_then(|value| value.to_str().ok());
             if let Some(leader) = leader {
                 queue.push(leader.to_owned());

@@ -39,7 +39,7 @@ mod verifier;
 pub use accept::{Incoming, TlsConnection};
 pub use api_certificate::{ApiCertificate, ApiCertificateError, CertificateFiles};
 pub use ca::{CaError, CertificateAuthority, certificate_pem};
-pub use connect::Connector;
+pub use connect::{Connector, connect_tcp};
 pub use credentials::{Credentials, CredentialsError, PrivateKey, TrustError, certificate_from_pem};
 pub use data_stream::DataStream;
 pub use data_tls::{Wire, data_name, node_of};

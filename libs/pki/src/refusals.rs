@@ -24,6 +24,29 @@ pub struct Refusal {
     pub reason: String,
     /// What the administrator can do.
     pub remedy: String,
+    /// Whether the remedy removes a controller.
+    removes_controller: bool,
+}
+
+impl Refusal {
+    /// A refusal whose remedy does no harm if the fault is on this machine.
+    pub fn new(reason: &str, remedy: &str) -> Self {
+        Self {
+            reason: reason.to_owned(),
+            remedy: remedy.to_owned(),
+            removes_controller: false,
+        }
+    }
+
+    /// The remedy as a process may give it that is not the leader. If its own certificate or clock is wrong, it refuses
+    /// every healthy controller.
+    pub fn unconfirmed_remedy(&self) -> &str {
+        if self.removes_controller {
+            "the fault may be on either machine; check both clocks, and follow the remedy in storctl status"
+        } else {
+            &self.remedy
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -73,7 +96,7 @@ impl Refusals {
             tracing::warn!(
                 peer = name,
                 reason = refusal.reason,
-                remedy = refusal.remedy,
+                remedy = refusal.unconfirmed_remedy(),
                 "a peer is refused"
             );
         }
@@ -103,6 +126,7 @@ impl Refusals {
             Refusal {
                 reason: reason.to_owned(),
                 remedy,
+                removes_controller: who.role == Role::Controller,
             },
         );
     }
@@ -122,13 +146,7 @@ impl Refusals {
         };
         let address = address.to_canonical();
         let reason = format!("the machine at {address} rejects the controller's certificate {problem}");
-        self.insert(
-            Peer::Address(address),
-            Refusal {
-                reason,
-                remedy: remedy.to_owned(),
-            },
-        );
+        self.insert(Peer::Address(address), Refusal::new(&reason, remedy));
     }
 
     /// Why a member is refused, if it or a client on its `host` has tried recently.

@@ -5,9 +5,9 @@
 //! cluster may no longer use any address from the command line.
 
 use std::collections::VecDeque;
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{fmt, fs};
 
 use stor_satellite_control::state_file;
 use tokio::sync::watch;
@@ -30,11 +30,36 @@ const MAX_CONSECUTIVE_HINTS: u32 = 3;
 /// Maximum number of controller addresses to remember.
 const MAX_ADDRESSES: usize = 16;
 
+/// The way to a controller.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Route {
+    /// The controller's address.
+    pub address: String,
+    /// The follower that relays the connection, if the node cannot make it itself.
+    pub relay: Option<String>,
+}
+
+impl Route {
+    /// The route without a relay.
+    pub fn direct(address: String) -> Self {
+        Self { address, relay: None }
+    }
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.relay {
+            Some(relay) => write!(f, "{} through {relay}", self.address),
+            None => f.write_str(&self.address),
+        }
+    }
+}
+
 /// The next connection attempt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Attempt {
     /// The controller to connect to.
-    pub address: String,
+    pub route: Route,
     /// The time to wait before connecting.
     pub delay: Duration,
 }
@@ -47,7 +72,7 @@ pub struct Dialer {
     discovered: Vec<String>,
     /// All addresses, starting with the next one to try.
     rotation: watch::Sender<VecDeque<String>>,
-    hint: Option<String>,
+    hint: Option<Route>,
     consecutive_hints: u32,
     failures: u32,
 }
@@ -87,12 +112,12 @@ impl Dialer {
 
     /// Returns the next connection attempt.
     pub fn choose(&mut self) -> Attempt {
-        if let Some(address) = self.hint.take()
+        if let Some(route) = self.hint.take()
             && self.consecutive_hints < MAX_CONSECUTIVE_HINTS
         {
             self.consecutive_hints += 1;
             return Attempt {
-                address,
+                route,
                 delay: Duration::ZERO,
             };
         }
@@ -101,7 +126,10 @@ impl Dialer {
         self.rotation
             .send_modify(|rotation| rotation.rotate_left(rotation.len().min(1)));
         let address = self.rotation.borrow().back().cloned().unwrap_or_default();
-        Attempt { address, delay }
+        Attempt {
+            route: Route::direct(address),
+            delay,
+        }
     }
 
     fn backoff(&self) -> Duration {
@@ -124,10 +152,10 @@ impl Dialer {
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// Records the leader address that the last controller returned.
-    pub fn set_leader_hint(&mut self, address: String) {
+    /// Records a route on which the leader is expected.
+    pub fn set_leader_hint(&mut self, route: Route) {
         self.failed();
-        self.hint = Some(address);
+        self.hint = Some(route);
     }
 
     /// Records the start of a session and the controller list that it reported. If the list has changed,
@@ -200,8 +228,8 @@ mod tests {
         let mut dialer = dialer(&["a", "b"]);
         let mut dialled = Vec::new();
         for _ in 0..9 {
-            dialled.push(dialer.choose().address);
-            dialer.set_leader_hint("c".to_owned());
+            dialled.push(dialer.choose().route.address);
+            dialer.set_leader_hint(Route::direct("c".to_owned()));
         }
         assert_eq!(dialled, ["a", "c", "c", "c", "b", "c", "c", "c", "a"]);
     }

@@ -217,8 +217,9 @@ pub async fn run(
         transports: transports::probe(options.transports.as_deref()),
         features: features(&options).bits(),
         process: uuid::Uuid::new_v4().to_string(),
-        // The session sets this field.
+        // The session sets these fields.
         duplicate: false,
+        is_relayed: false,
     };
     for probe in hello.transports.iter().filter(|probe| !probe.available) {
         tracing::info!(

@@ -289,9 +289,12 @@ impl Job {
                     Ok(summary) => return Ok(Box::new(self.shared().total(summary))),
                     Err(error) => error,
                 },
-                () = stalled(&progress, &self.shared) => {
-                    let minutes = STALL_TIMEOUT.as_secs() / 60;
-                    return Err(JobError::local(format!("the pool or the remote has not responded for {minutes} minutes")));
+                stall = stalled(&progress, &settings, &self.shared) => match stall {
+                    Stall::TooLong => {
+                        let minutes = STALL_TIMEOUT.as_secs() / 60;
+                        return Err(JobError::local(format!("the pool or the remote has not responded for {minutes} minutes")));
+                    }
+                    Stall::OldSettings => JobError::local("the remote has not responded with its former settings"),
                 }
             };
             progress.cancel();
@@ -412,14 +415,24 @@ async fn blocking<T: Send + 'static>(
         .map_err(JobError::local)
 }
 
-/// Completes when there has been no activity for [`STALL_TIMEOUT`].
-async fn stalled(progress: &Progress, shared: &Mutex<Shared>) {
+/// Why an attempt without activity is given up.
+enum Stall {
+    /// It has had none for [`STALL_TIMEOUT`].
+    TooLong,
+    /// The remote's settings have changed, for example its address.
+    OldSettings,
+}
+
+async fn stalled(progress: &Progress, settings: &Settings, shared: &Mutex<Shared>) -> Stall {
     let (mut seen, mut since) = (progress.activity(), Instant::now());
     while since.elapsed() < STALL_TIMEOUT {
         sleep(STALL_CHECK_INTERVAL).await;
         if progress.activity() != seen {
             (seen, since) = (progress.activity(), Instant::now());
+        } else if lock(shared).settings != *settings {
+            return Stall::OldSettings;
         }
         lock(shared).is_stalled = since.elapsed() >= EXPLAIN_AFTER;
     }
+    Stall::TooLong
 }

@@ -16,6 +16,7 @@ use stor_api::objects::{ControllerRole, MemberRole, NodeKind, NodeSpec, NodeStat
 use super::{
     CLIENT, CONTROLLERS, Cluster, POOL, STORAGE, Setup, TIMEOUTS_VAR, api, install_binaries, runtime,
 };
+use crate::clients::run_ok;
 use crate::network::{API_PORT, DATA_PORT, Network, PEER_PORT};
 use crate::ports::Ports;
 use crate::{leftovers, process, wait};
@@ -26,6 +27,8 @@ pub const SECOND_CLIENT: &str = "k2";
 pub(super) const DISK_BYTES: u64 = 400 << 20;
 /// Name of the file that fills up a disk.
 const BALLAST: &str = "ballast";
+/// The domain of the storage nodes' host names.
+const DOMAIN: &str = "stor.test";
 /// Path of libfaketime in Debian's package.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
@@ -110,6 +113,13 @@ impl Cluster {
             ports,
             skips_orphan_check: false,
         };
+        if setup.has_host_names {
+            // Each daemon gets a mount namespace for its hosts file, and must still see the disks that come and go.
+            let root = cluster.root.to_string_lossy();
+            run_ok("mount", &["--bind", "--make-private", &root, &root])?;
+            run_ok("mount", &["--make-shared", &root])?;
+            cluster.set_dns(true)?;
+        }
         for name in CONTROLLERS {
             let controller_dir = dir.join(name).display().to_string();
             cluster.write_script(name, "stor-controller", &["run", "--dir", &controller_dir])?;
@@ -146,6 +156,9 @@ impl Cluster {
         if STORAGE.contains(&name) {
             let data = format!("{}:{DATA_PORT}", self.address(name)?);
             args.extend(["--data-listen".to_owned(), data]);
+            if self.setup.has_host_names {
+                args.extend(["--data-address".to_owned(), format!("{name}.{DOMAIN}")]);
+            }
         }
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         self.write_script(name, "stor-satellite", &args)
@@ -166,6 +179,14 @@ impl Cluster {
         } else {
             String::new()
         };
+        let names = if self.setup.has_host_names {
+            format!(
+                r#"unshare --mount --propagation slave sh -c 'mount --bind {} /etc/hosts && exec "$@"' -"#,
+                self.hosts_file().display()
+            )
+        } else {
+            String::new()
+        };
         let pid = dir.join("run").join(format!("{name}.pid"));
         let text = format!(
             "#!/bin/sh\n\
@@ -177,7 +198,7 @@ impl Cluster {
              shift=\n\
              [ -z \"${{STOR_TESTS_SHIFT:-}}\" ] || \
              shift=\"unshare --time --boottime=$STOR_TESTS_SHIFT --monotonic=$STOR_TESTS_SHIFT\"\n\
-             setsid nsenter --net={namespace} $shift env \"$clock\" {program} \"$@\" \
+             setsid {names} nsenter --net={namespace} $shift env \"$clock\" {program} \"$@\" \
              </dev/null >>{log} 2>&1 &\n\
              echo $! >{pid}.new\n\
              mv {pid}.new {pid}\n",
@@ -310,6 +331,23 @@ impl Cluster {
 
     pub(super) fn address(&self, daemon: &str) -> anyhow::Result<String> {
         self.network()?.address(&machine_of(daemon))
+    }
+
+    fn hosts_file(&self) -> PathBuf {
+        self.dir().join("run/hosts")
+    }
+
+    /// Lets the lookups of host names succeed or fail. Returns false if the cluster uses none.
+    pub fn set_dns(&self, works: bool) -> anyhow::Result<bool> {
+        if !self.setup.has_host_names {
+            return Ok(false);
+        }
+        let mut entries = Vec::new();
+        for node in STORAGE.into_iter().filter(|_| works) {
+            entries.push(format!("{} {node}.{DOMAIN}\n", self.address(node)?));
+        }
+        fs::write(self.hosts_file(), entries.concat())?;
+        Ok(true)
     }
 
     fn clock_file(&self, name: &str) -> PathBuf {

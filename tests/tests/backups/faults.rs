@@ -10,6 +10,7 @@ use stor_api::client::BackupRef;
 use stor_api::objects::{BackupJob, BackupJobKind, BackupSpec, RestoreSpec, VolumeState};
 use stor_test_support::lossy;
 use stor_tests::cluster::{self, CLIENT, Cluster};
+use stor_tests::relay::Relay;
 use stor_tests::volume::{self, Volume};
 use stor_tests::{skip, wait};
 
@@ -267,5 +268,26 @@ fn backup_under_the_name_of_a_deleted_one_follows_its_purge() -> anyhow::Result<
         let last = jobs.iter().max_by_key(|job| &job.id).context("no job")?;
         ensure!(last.kind == BackupJobKind::Backup, "{jobs:?}");
         cluster.storctl_line("backup verify db1@b --remote r").map(drop)
+    })
+}
+
+#[test]
+fn job_follows_a_bucket_that_hangs_and_returns_at_another_address() -> anyhow::Result<()> {
+    let Some(target) = Target::s3()? else {
+        return Ok(());
+    };
+    let endpoint = target.minio.as_ref().context("no bucket")?.endpoint();
+    let relay = Relay::start(endpoint.trim_start_matches("http://").parse()?)?;
+    cluster::with(|cluster| {
+        prepare(cluster, &target, 8)?;
+        cluster.storctl_line(&format!("remote set r --endpoint http://{}", relay.address()))?;
+        set_limit(cluster, "1MiB")?;
+        let backup = calls::create_backup("r", &BackupSpec::new("db1", "b"));
+        let job = cluster.run(cluster.client().send(backup))?;
+        wait_for_job(cluster, &job.id, |job| job.read_bytes > 0)?;
+        relay.set_hung(true);
+        wait_for_job(cluster, &job.id, |job| job.reason.is_some())?;
+        cluster.storctl_line(&format!("remote set r --endpoint {endpoint}"))?;
+        wait_until_done(cluster, &job.id).map(drop)
     })
 }

@@ -119,6 +119,7 @@ fn satellite_controller_list() -> anyhow::Result<()> {
         let (old, new) = (directory_with(release, "controllers.json")?, tempdir()?);
         let address = Dialer::new(Vec::new(), old.path().join("controllers.json"))
             .choose()
+            .route
             .address;
         let mut empty = Dialer::new(Vec::new(), new.path().join("controllers.json"));
         empty

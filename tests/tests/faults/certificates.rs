@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, ensure};
 use stor_api::objects::NodeState;
 use stor_pki::{CertificateAuthority, Credentials, Identity, Trust, certificate_pem};
-use stor_tests::cluster::{self, CONTROLLERS, Cluster};
+use stor_tests::cluster::{self, CONTROLLERS, Cluster, Setup};
 use stor_tests::wait;
 
 use super::ca_rotation::{accepts_connection, can_renew};
@@ -120,6 +120,7 @@ fn refused_node_is_not_shown_as_absent() -> anyhow::Result<()> {
         );
         ensure!(check.remedy.contains("storctl node token s1"), "{check:?}");
         ensure!(!cluster.storctl_line("status")?.contains("NODE_OFFLINE"));
+        ensure!(cluster.storctl_line("node list")?.contains("refused"));
         wait::until(wait::LONG, "the refusal has an event", || {
             Ok(cluster.storctl_line("event list")?.contains("peer-refused"))
         })?;
@@ -140,5 +141,25 @@ fn refused_node_is_not_shown_as_absent() -> anyhow::Result<()> {
         )?;
         cluster.start_again(&["s1"])?;
         cluster.wait_healthy()
+    })
+}
+
+#[test]
+fn controller_of_another_cluster_blames_no_healthy_one() -> anyhow::Result<()> {
+    let other = Cluster::start(Setup::THREE_CONTROLLERS)?;
+    cluster::with_three_controllers(|cluster| {
+        cluster.kill(&["c3"])?;
+        for file in ["c3/identity.pem", "c3/key.pem", "c3/authority.pem"] {
+            fs::copy(other.dir().join(file), cluster.dir().join(file))?;
+        }
+        cluster.start_again(&["c3"])?;
+        let check = cluster.wait_check("CONTROLLER_REFUSED")?;
+        ensure!(check.remedy.contains("controller remove c3"), "{check:?}");
+        ensure!(cluster.storctl_line("controller list")?.contains("refused"));
+        wait::until(wait::LONG, "c3 has refused another controller", || {
+            Ok(cluster.log("c3").contains("a peer is refused"))
+        })?;
+        ensure!(!cluster.log("c3").contains("controller remove"));
+        cluster.storctl_line("controller remove c3 --yes").map(drop)
     })
 }

@@ -20,6 +20,7 @@ mod certificates;
 mod controllers;
 pub(crate) mod dead_disk;
 mod deletion;
+mod dependencies;
 mod drbd_devices;
 mod engine;
 mod file_damage;

@@ -246,46 +246,20 @@ fn detached_volume_gets_a_snapshot_while_a_node_is_down() -> anyhow::Result<()> 
     })
 }
 
-/// Restarts a daemon with a changed start script.
-fn restart_with(cluster: &Cluster, name: &str, from: &str, to: &str) -> anyhow::Result<()> {
-    let path = cluster.dir().join("run").join(format!("{name}.start"));
-    fs::write(&path, fs::read_to_string(&path)?.replacen(from, to, 1))?;
-    cluster.kill(&[name])?;
-    cluster.start_again(&[name])
-}
-
 #[test]
 fn engine_reconnects_to_named_replicas_while_the_dns_is_down() -> anyhow::Result<()> {
-    on_machines("an outage of the DNS", |cluster| {
-        let (network, hosts) = (cluster.network()?, cluster.scratch().join("hosts"));
-        let mut entries = Vec::new();
-        for node in ["s1", "s2"] {
-            entries.push(format!(
-                "{} {node}.stor.test\n",
-                network.address(&machine_of(node))?
-            ));
-            restart_with(
-                cluster,
-                node,
-                "cd /\n",
-                &format!("cd /\nexport STOR_DATA_ADDRESS={node}.stor.test\n"),
-            )?;
-        }
-        fs::write(&hosts, entries.concat())?;
-        let bind = format!(r#"mount --bind {} /etc/hosts && exec "$@""#, hosts.display());
-        restart_with(
-            cluster,
-            CLIENT,
-            "setsid ",
-            &format!("setsid unshare --mount sh -c '{bind}' - "),
-        )?;
+    if let Some(missing) = Network::missing() {
+        skip::skipped("an outage of the DNS", &missing);
+        return Ok(());
+    }
+    cluster::with_named_machines(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         writer.wait_for(100)?;
         ensure!(cluster.storctl_line("node describe s1")?.contains("s1.stor.test"));
 
-        fs::write(&hosts, "")?;
+        cluster.set_dns(false)?;
         for node in ["s1", "s2"] {
             cluster.kill(&[node])?;
             volume.wait_membership(node, false)?;
@@ -342,6 +316,59 @@ fn leader_whose_disk_hangs_is_replaced_and_reported() -> anyhow::Result<()> {
             .and_then(|()| cluster.wait_check("CONTROLLER_DOWN"));
         run_ok("fsfreeze", &["--unfreeze", &state_path])?;
         ensure!(served?.objects == ["controller/c1"]);
+        cluster.start_again(&["s2"])?;
+        cluster.wait_healthy()?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}
+
+#[test]
+fn node_that_cannot_dial_the_leader_reaches_it_through_a_follower() -> anyhow::Result<()> {
+    on_machines("a client without a route to the leader", |cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer.wait_for(200)?;
+        let (network, leader) = (cluster.network()?, cluster.leader()?);
+        network.cut(vec![Cut::between(CLIENT, &machine_of(&leader), Traffic::Inbound)])?;
+        cluster.kill(&["s1"])?;
+        writer.wait_for(200)?;
+        println!(
+            "{leader} blocked for {CLIENT}, s1 down: longest wait {:?}",
+            writer.max_latency()
+        );
+        ensure!(cluster.wait_check("NODE_RELAYED")?.objects == [format!("node/{CLIENT}")]);
+        ensure!(cluster.leader()? == leader);
+        network.heal_all()?;
+        cluster.start_again(&["s1"])?;
+        cluster.wait_healthy()?;
+        volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+    })
+}
+
+#[test]
+fn controller_serves_while_nobody_reads_its_log() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        let path = cluster.scratch().join("log");
+        run_ok("mkfifo", &[&path.to_string_lossy()])?;
+        let flags = rustix::fs::OFlags::RDWR | rustix::fs::OFlags::NONBLOCK;
+        let pipe = rustix::fs::open(&path, flags, rustix::fs::Mode::empty())?;
+        let redirect = format!(r#"setsid sh -c 'exec "$@" 2>{}' - "#, path.display());
+        let script = cluster.dir().join("run/c1.start");
+        fs::write(
+            &script,
+            fs::read_to_string(&script)?.replacen("setsid ", &redirect, 1),
+        )?;
+        cluster.kill(&["c1"])?;
+        cluster.start_again(&["c1"])?;
+        while rustix::io::write(&pipe, b"\n").is_ok() {}
+
+        cluster.kill(&["s2"])?;
+        writer.wait_for(100)?;
+        cluster.storctl_line("volume set db1 --property a=b")?;
         cluster.start_again(&["s2"])?;
         cluster.wait_healthy()?;
         volume.verify_and_detach(CLIENT, &medium, writer.stop()?)

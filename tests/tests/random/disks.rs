@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use stor_tests::clients::{run, run_ok};
 use stor_tests::cluster::{POOL, STORAGE};
 use stor_tests::{reflink, wait};
@@ -208,6 +208,12 @@ impl Site {
         .map(drop)
     }
 
+    /// Lets the broken disk under a thin pool work again, and leaves the pool as it is.
+    pub(super) fn plug_in_disk(&mut self, node: &str) -> anyhow::Result<()> {
+        let disk = self.mapped(node).context("the node has no thin pool")?;
+        disk.change(|disk| disk.is_broken = false)
+    }
+
     /// Makes the kernel forget what it knows about a broken disk, and lets the disk work again. Waits until no process
     /// uses it.
     pub(super) fn repair_disk(&mut self, node: &str) -> anyhow::Result<()> {
@@ -228,9 +234,9 @@ impl Site {
             let outcome = run("sh", &["-ec", &release])?;
             Ok(if outcome.ok { Ok(()) } else { Err(outcome.stderr) })
         })?;
-        match self.mapped(node) {
-            Some(disk) => disk.change(|disk| disk.is_broken = false),
-            None => sh(&format!("mount -o loop {} {dir}", image.display())).map(drop),
+        if self.is_thin(POOL) {
+            return self.plug_in_disk(node);
         }
+        sh(&format!("mount -o loop {} {dir}", image.display())).map(drop)
     }
 }

@@ -30,9 +30,15 @@ pub(super) enum Kind {
     FullPool,
     /// Every request to the pool's disk fails.
     BrokenDisk,
+    /// The same under a thin pool, until the disk returns while its node runs.
+    UnpluggedDisk,
     PowerOff,
     /// The machine is cut off, by the cuts with this number.
     Isolated(u32),
+    /// The client cannot connect to one controller, because of the cuts with this number. That excuses no stall.
+    NoRoute(u32),
+    /// No host name can be looked up. That excuses no stall.
+    NoDns,
     /// The bucket is cut off, or hangs.
     RemoteDown,
 }
@@ -59,7 +65,7 @@ impl World {
             kind,
         });
         self.note_fault();
-        self.has_lost_storage |= matches!(kind, Kind::FailedPool | Kind::BrokenDisk);
+        self.has_lost_storage |= matches!(kind, Kind::FailedPool | Kind::BrokenDisk | Kind::UnpluggedDisk);
         let without_table = self
             .model
             .contents
@@ -79,9 +85,15 @@ impl World {
             "freeze" => process::pause(pid, &cluster.dir()).map(|()| Kind::Frozen(pid)),
             "fill-pool" if self.site.is_large => return Ok(false),
             "fill-pool" => self.site.fill_pool(daemon).map(|()| Kind::FullPool),
-            "break-disk" => {
+            "break-disk" | "unplug-disk" => {
                 self.allow_cache_loss(&[daemon]);
-                self.site.break_disk(daemon).map(|()| Kind::BrokenDisk)
+                let returns = fault == "unplug-disk" && self.site.is_thin(POOL);
+                let kind = if returns {
+                    Kind::UnpluggedDisk
+                } else {
+                    Kind::BrokenDisk
+                };
+                self.site.break_disk(daemon).map(|()| kind)
             }
             _ if self.site.is_thin(POOL) => return Ok(false),
             _ => {
@@ -224,7 +236,9 @@ impl World {
                     set_boot(&self.site.cluster, victim, self.tag())?;
                     self.site.cluster.start_again(&[victim])?;
                 }
-                Kind::Isolated(number) => cluster.network()?.heal(*number)?,
+                Kind::UnpluggedDisk => self.site.plug_in_disk(victim)?,
+                Kind::Isolated(number) | Kind::NoRoute(number) => cluster.network()?.heal(*number)?,
+                Kind::NoDns => _ = cluster.set_dns(true)?,
                 Kind::RemoteDown => {
                     if let Some(relay) = self.site.remote.relay() {
                         relay.set_cut(false);

@@ -3,8 +3,8 @@
 use std::fs;
 
 use anyhow::{Context as _, bail};
-use stor_tests::cluster::{Cluster, machine_of};
-use stor_tests::network::{self, Traffic};
+use stor_tests::cluster::{CLIENT, Cluster, machine_of};
+use stor_tests::network::{self, Cut, Traffic};
 use stor_tests::process;
 
 use super::faults::Kind;
@@ -58,6 +58,26 @@ impl World {
         ))?;
         self.record(daemon, Kind::Isolated(number));
         Ok(true)
+    }
+
+    /// Drops the client's connections to the controller that leads.
+    pub(super) fn cut_route(&mut self) -> anyhow::Result<bool> {
+        let cluster = &self.site.cluster;
+        let (Ok(network), true) = (cluster.network(), self.faults.is_empty()) else {
+            return Ok(false);
+        };
+        let leader = machine_of(&cluster.leader()?);
+        let number = network.cut(vec![Cut::between(CLIENT, &leader, Traffic::Inbound)])?;
+        self.record("route", Kind::NoRoute(number));
+        Ok(true)
+    }
+
+    pub(super) fn cut_dns(&mut self) -> anyhow::Result<bool> {
+        let is_cut = self.site.cluster.set_dns(false)?;
+        if is_cut {
+            self.record("dns", Kind::NoDns);
+        }
+        Ok(is_cut)
     }
 
     /// Kills the satellite of a node, and its engines.

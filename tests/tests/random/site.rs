@@ -162,7 +162,9 @@ impl Site {
         let mut mapped_disks = Vec::new();
         let prepare = |dir: &Path| disks::create(dir, pools, bytes).map(|disks| mapped_disks = disks);
         let cluster = match options {
-            ["network"] => Cluster::start_on_machines(setup.with_timeouts(TIMEOUTS), prepare),
+            ["network"] => {
+                Cluster::start_on_machines(setup.with_timeouts(TIMEOUTS).with_host_names(), prepare)
+            }
             ["nbd" | "ublk"] => Cluster::start_prepared(setup.with_timeouts(GUEST_TIMEOUTS), prepare),
             _ => Cluster::start_prepared(setup.with_timeouts(TIMEOUTS), prepare),
         }?;

@@ -96,7 +96,8 @@ fn check_spelling(step: &str) -> anyhow::Result<()> {
             ..,
         ]
         | [
-            "fail-pool" | "fill-pool" | "break-disk" | "grow-disk" | "cut-power" | "reinstall",
+            "fail-pool" | "fill-pool" | "break-disk" | "unplug-disk" | "grow-disk" | "cut-power"
+            | "reinstall",
             node,
             ..,
         ] => {
@@ -238,12 +239,15 @@ impl World {
             ] => self.harm_file(harm, object, node)?,
             ["damage-pack", backup] => self.damage_pack(backup),
             [
-                fault @ ("kill" | "stop" | "freeze" | "fail-pool" | "fill-pool" | "break-disk"),
+                fault @ ("kill" | "stop" | "freeze" | "fail-pool" | "fill-pool" | "break-disk"
+                | "unplug-disk"),
                 daemon,
             ] => self.begin(fault, daemon)?,
             ["cut-power", ..] => self.cut_power(&words[1..])?,
             ["isolate", daemon, traffic] => self.isolate(daemon, traffic)?,
             [fault @ ("cut-remote" | "hang-remote")] => self.strike_remote(fault),
+            ["cut-route"] => self.cut_route()?,
+            ["cut-dns"] => self.cut_dns()?,
             ["reinstall", node] => self.reinstall(node)?,
             ["saturate", what @ ("disks" | "links")] => self.saturate(what)?,
             ["grow-disk", node] => self.site.grow_disk(node)?,

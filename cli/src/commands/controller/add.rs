@@ -213,6 +213,7 @@ mod tests {
                 peer_address: String::new(),
                 role: ControllerRole::Follower,
                 online: id <= online,
+                refusal: None,
                 lag: None,
             };
             (1..=online + offline).map(controller).collect()

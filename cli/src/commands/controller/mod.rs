@@ -161,15 +161,11 @@ fn table(controllers: &[Controller]) -> Table {
         Column::left("PEER"),
     ]);
     for controller in controllers {
-        let state = if controller.online {
-            Cell::new("online", Tone::Good)
-        } else {
-            Cell::new("offline", Tone::Bad)
-        };
+        let tone = if controller.online { Tone::Good } else { Tone::Bad };
         table.row([
             controller.name.clone().into(),
             role(controller.role).into(),
-            state,
+            Cell::new(controller.state_name(), tone),
             controller
                 .lag
                 .map_or_else(|| "-".to_owned(), |lag| lag.to_string())
@@ -193,6 +189,7 @@ mod tests {
             peer_address: format!("https://127.0.0.1:340{id}"),
             role,
             online,
+            refusal: None,
             lag,
         }
     }

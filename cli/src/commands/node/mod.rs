@@ -293,30 +293,26 @@ fn kind(kind: NodeKind) -> &'static str {
     }
 }
 
-fn state(state: NodeState) -> Cell {
-    match state {
-        NodeState::Online => Cell::new("online", Tone::Good),
-        NodeState::Offline => Cell::new("offline", Tone::Bad),
-        NodeState::New => Cell::new("new", Tone::Warn),
-    }
+fn state(node: &Node) -> Cell {
+    let tone = match node.state {
+        NodeState::Online => Tone::Good,
+        NodeState::Offline => Tone::Bad,
+        NodeState::New => Tone::Warn,
+    };
+    Cell::new(node.state_name(), tone)
 }
 
 /// Formats the node's state, including whether it is cordoned, draining or lost.
 fn state_with_evacuation(node: &Node) -> Cell {
     let evacuation = match (node.cordoned, node.leaving) {
-        (false, None) => return state(node.state),
+        (false, None) => return state(node),
         (false, Some(NodeLeaving::Drain)) => "draining",
         (false, Some(NodeLeaving::Lost)) => "lost",
         (true, None) => "cordoned",
         (true, Some(NodeLeaving::Drain)) => "cordoned, draining",
         (true, Some(NodeLeaving::Lost)) => "cordoned, lost",
     };
-    let online = match node.state {
-        NodeState::Online => "online",
-        NodeState::Offline => "offline",
-        NodeState::New => "new",
-    };
-    Cell::new(format!("{online}, {evacuation}"), Tone::Warn)
+    Cell::new(format!("{}, {evacuation}", node.state_name()), Tone::Warn)
 }
 
 fn properties(node: &Node) -> String {
@@ -420,6 +416,7 @@ mod tests {
             address: "127.0.0.1".into(),
             kind,
             state,
+            refusal: None,
             leaving: None,
             properties: BTreeMap::new(),
             data_address: None,

@@ -261,6 +261,7 @@ mod tests {
             peer_address: format!("https://{host}:3369"),
             role: ControllerRole::Leader,
             online: true,
+            refusal: None,
             lag: None,
         }
     }

@@ -1,5 +1,8 @@
 //! Addresses and error statuses that the gRPC services of a controller share.
 
+use std::error::Error as _;
+use std::sync::Arc;
+
 use tonic::Status;
 
 use super::{Cluster, ClusterError};
@@ -12,13 +15,20 @@ pub fn https(address: &str) -> String {
 /// Returns the status that rejects a request on a non-leader. It includes the leader's address, if known.
 pub(crate) fn not_leader(cluster: &Cluster) -> Status {
     let mut status = Status::failed_precondition(ClusterError::NotLeader.to_string());
+    status.set_source(Arc::new(ClusterError::NotLeader));
     let leadership = cluster.raft.leadership().borrow().clone();
     if let Some(leader) = leadership.leader.filter(|_| !leadership.is_self)
         && let Ok(address) = https(&leader.peer_address).parse()
     {
-        status.metadata_mut().insert("stor-leader", address);
+        status.metadata_mut().insert(stor_proto::LEADER_KEY, address);
     }
     status
+}
+
+/// Whether [`not_leader`] has made this status.
+pub(crate) fn is_not_leader(status: &Status) -> bool {
+    let source = status.source().and_then(|source| source.downcast_ref());
+    matches!(source, Some(ClusterError::NotLeader))
 }
 
 /// Converts a [`ClusterError`] to a gRPC status.

@@ -21,7 +21,7 @@ pub use context::Context;
 pub(crate) use desired_changes::{ChangeQueue, DesiredChanges, Published};
 pub use followers::Followers;
 pub use grpc::https;
-pub(crate) use grpc::{error_status, not_leader};
+pub(crate) use grpc::{error_status, is_not_leader, not_leader};
 pub(crate) use liveness::{Liveness, ProbeResult};
 pub(crate) use request::RequestError;
 pub use sessions::Sessions;

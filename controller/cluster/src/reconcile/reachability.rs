@@ -45,7 +45,7 @@ impl Task for Reachability {
 }
 
 impl Reachability {
-    /// The nodes that reach this leader.
+    /// The nodes that reach this leader without a relay.
     fn served(&self, cluster: &Cluster) -> BTreeSet<String> {
         let observed = cluster
             .observed
@@ -55,12 +55,13 @@ impl Reachability {
             .nodes
             .iter()
             .filter(|node| observed.silence(node) < SUSPECT_AFTER);
+        let is_direct = |node: &String| observed.last(node).is_none_or(|report| !report.is_relayed);
         let calling = cluster
             .callers
             .recent()
             .into_iter()
             .filter(|node| self.nodes.contains(node));
-        reporting.cloned().chain(calling).collect()
+        reporting.cloned().chain(calling).filter(is_direct).collect()
     }
 
     async fn check(&mut self, cluster: &Cluster) -> Result<(), ClusterError> {

@@ -5,9 +5,11 @@ use stor_api::objects::{Controller, ControllerRole, Status, Volume};
 use stor_catalogue::node::{self, EvacuationMode};
 use stor_catalogue::volume::{self, VolumeFilter};
 use stor_catalogue::{backup, cluster, pool, protection, recovery, replica, snapshot};
+use stor_decisions::observed::Refusals;
 use stor_decisions::placement::evacuation;
 use stor_decisions::protection::has_backup_schedule;
 use stor_decisions::status;
+use stor_pki::Identity;
 use stor_raft::MemberInfo;
 
 use crate::cluster::{Cluster, Triage, https};
@@ -120,6 +122,7 @@ pub fn summarize<'a>(
 /// Returns the controllers as the leader sees them, sorted by name.
 pub fn controllers(cluster: &Cluster) -> Vec<Controller> {
     let applied = *cluster.raft.applied().borrow();
+    let refusals: Refusals = cluster.refused_controllers().collect();
     let show = |member: MemberInfo| Controller {
         name: member.peer.name.clone(),
         id: member.peer.id,
@@ -131,6 +134,9 @@ pub fn controllers(cluster: &Cluster) -> Vec<Controller> {
             (false, false) => ControllerRole::Learner,
         },
         online: member.leader || member.reachable == Some(true),
+        refusal: refusals
+            .get(&Identity::controller(&member.peer.name))
+            .map(|refusal| refusal.reason.clone()),
         lag: if member.leader {
             Some(0)
         } else {

@@ -21,7 +21,7 @@ use stor_proto::satellite::Hello;
 use tonic::{Code, Status};
 
 use super::wire;
-use crate::cluster::{Claim, Cluster, ClusterError, Outgoing, ProbeResult, error_status};
+use crate::cluster::{Claim, Cluster, Outgoing, ProbeResult, error_status, is_not_leader};
 use crate::security::enrollment;
 
 /// Version of the session protocol.
@@ -71,7 +71,7 @@ pub(super) async fn admit<'a>(
     check_release(cluster, hello)?;
     let registration = wire::registration_data(hello);
     let machine = Machine {
-        source: peer.source,
+        source: peer.source.filter(|_| !hello.is_relayed),
         data_address: registration.data_address.clone(),
         boot_id: registration.boot_id.clone(),
         process: hello.process.chars().take(MAX_PROCESS_ID).collect(),
@@ -117,9 +117,7 @@ pub(super) fn record_outcome(cluster: &Cluster, peer: &Peer, error: Option<&Stat
     let Some(status) = error else {
         return refusals.clear(&peer.who);
     };
-    // A leader that cannot confirm its leadership still takes itself for one.
-    if cluster.is_leader()
-        && status.message() != ClusterError::NotLeader.to_string()
+    if !is_not_leader(status)
         && matches!(
             status.code(),
             Code::FailedPrecondition | Code::PermissionDenied | Code::ResourceExhausted
@@ -129,13 +127,7 @@ pub(super) fn record_outcome(cluster: &Cluster, peer: &Peer, error: Option<&Stat
         let (reason, remedy) = message
             .split_once("; ")
             .unwrap_or((message, "check the settings and the log of its satellite"));
-        refusals.record(
-            &peer.who,
-            Refusal {
-                reason: reason.to_owned(),
-                remedy: remedy.to_owned(),
-            },
-        );
+        refusals.record(&peer.who, Refusal::new(reason, remedy));
     }
 }
 

@@ -16,6 +16,7 @@ mod engine_changes;
 mod limits;
 pub(crate) mod notify;
 mod publisher;
+mod relay;
 mod request_limit;
 mod sharing;
 pub(crate) mod snapshot_sources;
@@ -47,6 +48,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 pub use limits::SizeLimitedService;
 pub use notify::watch_desired_state;
+pub use relay::RelayService;
 
 use self::admission::Peer;
 use self::publisher::Publisher;
@@ -161,11 +163,7 @@ async fn run(
         cluster,
         node: &hello.node,
         features,
-        status: StatusReceiver::new(
-            features,
-            stor_decisions::observed::SatelliteSoftware::of(&hello),
-            row.tenant.is_some(),
-        ),
+        status: StatusReceiver::new(features, &hello, row.tenant.is_some()),
         is_tenant_node: row.tenant.is_some(),
         out,
         requests: RequestLimit::new(row.tenant.is_some()),

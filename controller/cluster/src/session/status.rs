@@ -17,16 +17,18 @@ const MAX_ENTRIES: usize = stor_proto::MAX_SESSION_MESSAGE_BYTES / 40;
 pub(super) struct StatusReceiver {
     features: Features,
     software: Arc<SatelliteSoftware>,
+    is_relayed: bool,
     is_tenant_node: bool,
     /// The last report, and the sequence number of its delta.
     last: Option<(Arc<NodeReport>, u64)>,
 }
 
 impl StatusReceiver {
-    pub(super) fn new(features: Features, software: SatelliteSoftware, is_tenant_node: bool) -> Self {
+    pub(super) fn new(features: Features, hello: &proto::Hello, is_tenant_node: bool) -> Self {
         Self {
             features,
-            software: Arc::new(software),
+            software: Arc::new(SatelliteSoftware::of(hello)),
+            is_relayed: hello.is_relayed,
             is_tenant_node,
             last: None,
         }
@@ -50,6 +52,7 @@ impl StatusReceiver {
         }
         let report = Arc::new(NodeReport {
             software: Arc::clone(&self.software),
+            is_relayed: self.is_relayed,
             ..NodeReport::new(status, Instant::now(), now().to_string())
         });
         self.last = Some((Arc::clone(&report), 0));
@@ -87,12 +90,12 @@ mod tests {
             sequence,
             ..proto::StatusDelta::default()
         };
-        let mut receiver = StatusReceiver::new(Features::DELTAS, SatelliteSoftware::default(), false);
+        let mut receiver = StatusReceiver::new(Features::DELTAS, &proto::Hello::default(), false);
         assert!(receiver.delta(delta(1)).is_err());
         receiver.whole(proto::Status::default());
         assert!(receiver.delta(delta(1)).is_ok());
         assert!(receiver.delta(delta(3)).is_err());
-        let mut receiver = StatusReceiver::new(Features::default(), SatelliteSoftware::default(), false);
+        let mut receiver = StatusReceiver::new(Features::default(), &proto::Hello::default(), false);
         receiver.whole(proto::Status::default());
         assert!(receiver.delta(delta(1)).is_err());
     }

@@ -13,7 +13,7 @@ use crate::widgets::{self, badge, bytes, card, chips, optional, table, text};
 
 fn state(node: &Node) -> Markup {
     html! {
-        (badge(&node.state))
+        (badge(&node.state_name()))
         @match node.leaving {
             Some(NodeLeaving::Drain) => { " " (badge(&"draining")) }
             Some(NodeLeaving::Lost) => { " " (badge(&"lost")) }

@@ -251,7 +251,7 @@ pub(crate) async fn controllers(session: Session) -> Response {
             // The script offers these links when its own controller fails.
             html! { a data-console[controller.online] href={ (widgets::controller_url(controller)) "/ui" } { (text(&controller.name)) } },
             badge(&controller.role),
-            badge(&if controller.online { "online" } else { "offline" }),
+            badge(&controller.state_name()),
             text(&controller.api_address),
             text(&controller.peer_address),
             html! { @if let Some(lag) = controller.lag { (lag) } },

@@ -27,6 +27,8 @@ pub struct NodeReport {
     pub time: String,
     /// The software of the satellite.
     pub software: Arc<SatelliteSoftware>,
+    /// Whether the node reaches the leader only through a follower.
+    pub is_relayed: bool,
     /// Pools by name.
     pub pools: BTreeMap<String, PoolStatus>,
     /// Deleted pools whose storage the node cannot release.
@@ -103,6 +105,7 @@ impl NodeReport {
         let mut report = match delta.node {
             Some(node) => Self {
                 software: Arc::clone(&self.software),
+                is_relayed: self.is_relayed,
                 engine_builds: self.engine_builds.clone(),
                 open_secondaries: Arc::clone(&self.open_secondaries),
                 replicas: self.replicas.clone(),
@@ -140,6 +143,7 @@ impl NodeReport {
             at,
             time,
             software: Arc::default(),
+            is_relayed: false,
             engine_builds: EngineBuilds::default(),
             open_secondaries: Arc::default(),
             pools: pools.collect(),

@@ -23,6 +23,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
     let mut checks = controllers(&inputs.controllers);
     checks.extend(nodes(inputs.nodes, &disposable_nodes(&inputs)));
     super::refusals::explain(&mut checks, inputs.observed);
+    checks.extend(super::refusals::relayed(&inputs));
     checks.extend(super::duplicates::checks(&inputs));
     checks.extend(super::pools::checks(inputs.pools, inputs.rows, inputs.observed));
     checks.extend(volumes(inputs.rows, inputs.volumes, inputs.observed));

@@ -29,6 +29,11 @@ pub fn node(row: &node::Node, observed: &Observations) -> Node {
             node::NodeKind::Diskless => NodeKind::Diskless,
         },
         state,
+        refusal: observed
+            .refusals
+            .get(&stor_pki::Identity::node(&row.name))
+            .filter(|_| state != NodeState::Online)
+            .map(|refusal| refusal.reason.clone()),
         leaving: row.evacuation.map(|leaving| match leaving {
             EvacuationMode::Drain => NodeLeaving::Drain,
             EvacuationMode::Lost => NodeLeaving::Lost,

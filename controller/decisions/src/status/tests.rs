@@ -224,6 +224,7 @@ fn controller(name: &str, role: ControllerRole, online: bool) -> Controller {
         peer_address: String::new(),
         role,
         online,
+        refusal: None,
         lag: None,
     }
 }

@@ -30,7 +30,7 @@ pub(crate) async fn ready(State(proxy): State<Arc<LeaderProxy>>) -> Response {
     let refusals = proxy
         .cluster
         .refused_controllers()
-        .map(|(who, refusal)| format!("{who}: {}; {}\n", refusal.reason, refusal.remedy));
+        .map(|(who, refusal)| format!("{who}: {}; {}\n", refusal.reason, refusal.unconfirmed_remedy()));
     let lines: String = [problem + "\n"].into_iter().chain(refusals).collect();
     (StatusCode::SERVICE_UNAVAILABLE, lines).into_response()
 }

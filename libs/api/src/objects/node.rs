@@ -84,6 +84,9 @@ pub struct Node {
     pub kind: NodeKind,
     /// Observed connection state.
     pub state: NodeState,
+    /// Why it is refused, if it runs but cannot connect. The status has the remedy.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub refusal: Option<String>,
     /// Present while the node is being evacuated.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub leaving: Option<NodeLeaving>,
@@ -108,6 +111,18 @@ pub struct Node {
     pub last_seen: Option<String>,
     /// Catalogue revision of its last change.
     pub revision: u64,
+}
+
+impl Node {
+    /// The state as people read it.
+    pub fn state_name(&self) -> &'static str {
+        match self.state {
+            NodeState::Online => "online",
+            NodeState::Offline | NodeState::New if self.refusal.is_some() => "refused",
+            NodeState::Offline => "offline",
+            NodeState::New => "new",
+        }
+    }
 }
 
 /// The result of probing one transport on a node.

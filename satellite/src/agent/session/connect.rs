@@ -2,25 +2,18 @@
 
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use stor_host::release::TooOld;
-use stor_host::root_cause;
 use stor_proto::Features;
 use stor_proto::satellite::satellites_client::SatellitesClient;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::io::InspectReader;
-use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt as _;
 
 use super::error::SessionError;
 use super::silence::Silence;
-use super::{Connection, FromController, FromSatellite, RESPONSE_TIMEOUT, Session, send};
+use super::{Connection, FromController, FromSatellite, RESPONSE_TIMEOUT, Session, channel, send};
+use crate::agent::controller_selection::Route;
 use crate::agent::status::StatusSender;
-
-/// A controller is pinged when it has sent nothing for this long.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Capacity of the queue of outgoing messages.
 const OUTGOING_QUEUE_CAPACITY: usize = 16;
@@ -31,10 +24,12 @@ const HEARTBEAT_RANGE_MS: std::ops::RangeInclusive<u32> = 50..=60_000;
 impl Session {
     pub(super) async fn connect(
         &mut self,
-        address: &str,
+        route: &Route,
         silence: &Silence,
     ) -> Result<Connection, SessionError> {
-        let channel = self.dial(address, silence).await?;
+        let silence = silence.clone();
+        let channel = channel::open(route, &self.connector, move || silence.end()).await?;
+        self.hello.is_relayed = route.relay.is_some();
         let mut client =
             SatellitesClient::new(channel).max_decoding_message_size(stor_proto::MAX_SESSION_MESSAGE_BYTES);
         let (outgoing, queue) = mpsc::channel(OUTGOING_QUEUE_CAPACITY);
@@ -56,7 +51,7 @@ impl Session {
         if !features.contains(Features::PREVIOUS_RELEASE) {
             // `Welcome` has no release number.
             return Err(SessionError::TooOld(TooOld::new(
-                format!("controller {address}"),
+                format!("controller {}", route.address),
                 "",
             )));
         }
@@ -78,31 +73,4 @@ impl Session {
             revision: None,
         })
     }
-
-    async fn dial(&self, address: &str, silence: &Silence) -> Result<Channel, SessionError> {
-        let endpoint = endpoint(address).map_err(|source| SessionError::Address {
-            address: address.to_owned(),
-            source,
-        })?;
-        let silence = silence.clone();
-        let connector = self.connector.clone().map_response(move |stream| {
-            TokioIo::new(InspectReader::new(stream.into_inner(), move |_| silence.end()))
-        });
-        let connecting = endpoint.connect_with_connector(connector);
-        timeout(RESPONSE_TIMEOUT, connecting)
-            .await
-            .map_err(|_| SessionError::Timeout)?
-            .map_err(|error| SessionError::Connect(root_cause(&error)))
-    }
-}
-
-/// Parses a controller address of the form `https://host:port`.
-pub fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(address.to_owned())?
-        // Longer than the timeout in `dial`, which must expire first so that a timeout can be distinguished
-        // from a refused connection.
-        .connect_timeout(RESPONSE_TIMEOUT * 2)
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(RESPONSE_TIMEOUT)
-        .keep_alive_while_idle(true))
 }

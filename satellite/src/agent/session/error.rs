@@ -6,6 +6,7 @@ use thiserror::Error;
 use tonic::Code;
 
 use super::RESPONSE_TIMEOUT;
+use crate::agent::controller_selection::Route;
 use crate::agent::timeline::TimelineError;
 
 /// The reason why a session ended or could not be established.
@@ -20,8 +21,8 @@ pub(super) enum SessionError {
     Connect(String),
     #[error("no response within {} s", RESPONSE_TIMEOUT.as_secs())]
     Timeout,
-    #[error("the controller is silent, and {leader} is the leader")]
-    Superseded { leader: String },
+    #[error("the leader answers better at {leader}")]
+    Superseded { leader: Route },
     #[error("the controller is not the leader")]
     NotLeader { leader: Option<String> },
     #[error("{}", rejection_message(.0))]
@@ -47,7 +48,7 @@ impl From<tonic::Status> for SessionError {
         }
         let leader = status
             .metadata()
-            .get("stor-leader")
+            .get(stor_proto::LEADER_KEY)
             .and_then(|value| value.to_str().ok());
         match leader {
             Some(leader) => Self::NotLeader {

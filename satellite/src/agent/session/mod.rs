@@ -7,10 +7,13 @@
 //! * Every request is resent on each new session until it gets a response.
 //! * The session reconnects indefinitely, because a node without controllers keeps its current state and must
 //!   reconnect when they return.
-//! * A silent controller is abandoned early only if another one leads, because the link may just be full.
+//! * A silent controller is abandoned early only if a leader answers on another route, because the link may
+//!   just be full.
+//! * A node that cannot connect to the leader reaches it through a follower.
 //! * The session has its own thread ([`spawn`]), so heartbeats continue while the rest of the agent is
 //!   blocked on a disk.
 
+mod channel;
 mod connect;
 mod dispatch;
 mod error;
@@ -28,7 +31,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, timeout};
 use tonic::{Code, Streaming};
 
-use super::controller_selection::Dialer;
+use super::controller_selection::{Attempt, Dialer, Route};
 use super::quarantine::Quarantine;
 use super::status::{SharedStatus, StatusSender};
 use super::timeline::TimelinePin;
@@ -38,7 +41,7 @@ use error::SessionError;
 use requests::Open;
 use silence::Silence;
 
-pub use connect::endpoint;
+pub use channel::endpoint;
 
 /// Timeout for connecting, for `Welcome`, for a keepalive, and for handing a message to the connection. Each
 /// takes milliseconds on an idle LAN, and seconds on a full link.
@@ -188,24 +191,34 @@ impl Session {
     /// Connects and reconnects until the agent shuts down. Cancel-safe: outstanding requests are dropped
     /// together with their senders.
     pub async fn run(mut self) {
+        // The route to the leader through the follower that has just named it.
+        let mut detour: Option<Route> = None;
         loop {
-            let next = self.dialer.choose();
-            tokio::time::sleep(next.delay).await;
+            let Attempt { route, delay } = self.dialer.choose();
+            tokio::time::sleep(delay).await;
             let key = self.trust.credentials().public_key().ok().map(|key| key.id());
             let rejected_key = self.quarantine.as_ref().and_then(Quarantine::key);
             self.hello.duplicate = rejected_key.is_some() && rejected_key == key.as_ref();
             let silence = Silence::default();
-            let successor = silence.successor(&next.address, self.dialer.addresses(), self.connector.clone());
+            let successor = silence.better_route(&route, self.dialer.addresses(), self.connector.clone());
             let error = tokio::select! {
-                error = self.connect_and_serve(&next.address, &silence) => error,
+                error = self.connect_and_serve(&route, &silence) => error,
                 leader = successor => SessionError::Superseded { leader },
             };
             self.is_established.send_replace(false);
+            let relayed = detour.take().filter(|detour| detour.address == route.address);
             match &error {
                 SessionError::AgentShutdown => return,
-                SessionError::NotLeader { leader: Some(leader) } if *leader != next.address => {
-                    self.dialer.set_leader_hint(leader.clone());
+                SessionError::NotLeader { leader: Some(leader) } if *leader != route.address => {
+                    self.dialer.set_leader_hint(Route::direct(leader.clone()));
+                    detour = Some(Route {
+                        address: leader.clone(),
+                        relay: Some(route.address),
+                    });
                     continue;
+                }
+                SessionError::Connect(_) if let Some(relayed) = relayed => {
+                    self.dialer.set_leader_hint(relayed);
                 }
                 SessionError::Rejected(status) if status.code() == Code::AlreadyExists => {
                     self.set_quarantine(key).await;
@@ -214,18 +227,18 @@ impl Session {
                 SessionError::Superseded { leader } => self.dialer.set_leader_hint(leader.clone()),
                 _ => self.dialer.failed(),
             }
-            self.log_error(&next.address, &error);
+            self.log_error(&route, &error);
         }
     }
 
     /// Cancel-safe: a request is pending before it is sent, and the next session starts with the whole state.
-    async fn connect_and_serve(&mut self, address: &str, silence: &Silence) -> SessionError {
-        let connection = match self.connect(address, silence).await {
+    async fn connect_and_serve(&mut self, route: &Route, silence: &Silence) -> SessionError {
+        let connection = match self.connect(route, silence).await {
             Ok(connection) => connection,
             Err(error) => return error,
         };
         self.set_quarantine(None).await;
-        tracing::info!(controller = %address, "session with the leading controller established");
+        tracing::info!(controller = %route, "session with the leading controller established");
         self.logged_errors.clear();
         self.is_established.send_replace(true);
         self.serve(connection).await
@@ -250,10 +263,10 @@ impl Session {
     }
 
     /// Logs each distinct error once per controller instead of once per attempt.
-    fn log_error(&mut self, address: &str, error: &SessionError) {
-        let text = format!("{address}: {error}");
+    fn log_error(&mut self, route: &Route, error: &SessionError) {
+        let text = format!("{route}: {error}");
         if !self.logged_errors.contains(&text) {
-            tracing::warn!(controller = %address, reason = %error, "no session with this controller; retrying");
+            tracing::warn!(controller = %route, reason = %error, "no session with this controller; retrying");
             self.logged_errors.push_str(&text);
         }
         if self.logged_errors.len() > 4096 {
