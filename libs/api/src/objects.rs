@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 mod annotation;
+mod attachment;
 mod backup;
 mod checksums;
 mod cluster;
@@ -32,6 +33,7 @@ mod volume;
 mod webhook;
 
 pub use annotation::{Annotation, is_linstor_definition};
+pub use attachment::{Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Counters};
 pub use backup::{
     Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, CATALOGUE_VOLUME, LastBackup, RestoreInto,
 };
@@ -73,9 +75,9 @@ pub use tenant::{Tenant, TenantChange, TenantSpec};
 pub use token::{Audited, Identity, NewToken, Token, TokenRole, TokenSpec};
 pub use trash::{DeletedVolume, KEEP_DELETED_PROPERTY, OverwrittenContent, VolumeName};
 pub use volume::{
-    Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Counters, DEFAULT_SECTOR_SIZE, Deletion,
-    Limits, PlacementRules, Rekey, Replica, ReplicaSpec, ReplicaState, Scrub, ScrubSpec, ScrubState,
-    Tombstone, TombstoneState, Volume, VolumeAdoption, VolumeChange, VolumeSpec, VolumeState,
+    DEFAULT_SECTOR_SIZE, Deletion, Limits, PlacementRules, Rekey, Replica, ReplicaSpec, ReplicaState, Scrub,
+    ScrubSpec, ScrubState, Tombstone, TombstoneState, Volume, VolumeAdoption, VolumeChange, VolumeSpec,
+    VolumeState,
 };
 pub use webhook::{Webhook, WebhookDelivery, WebhookFormat, WebhookSpec};
 

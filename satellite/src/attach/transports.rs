@@ -67,7 +67,7 @@ pub fn probe(allowed: Option<&[String]>) -> Vec<proto::TransportProbe> {
                 TransportKind::Socket | TransportKind::None => None,
             };
             let available = remedy.is_none();
-            let caveat = || limitation(kind, stor_device::kernel_version::version());
+            let caveat = || limitation(kind, stor_device::kernel_version::version(), &selinux_mode());
             proto::TransportProbe {
                 name: name.to_owned(),
                 available,
@@ -108,12 +108,26 @@ fn join_remedies<const N: usize>(missing: [Option<String>; N]) -> Option<String>
     (!missing.is_empty()).then(|| missing.join("; "))
 }
 
+/// `1` if `SELinux` enforces its policy, and `0` if it is permissive. A confined container cannot read that.
+pub(crate) fn selinux_mode() -> String {
+    let mode = std::fs::read_to_string("/sys/fs/selinux/enforce");
+    mode.map_or_default(|mode| mode.trim().to_owned())
+}
+
 /// Returns a known limitation of an available transport, or an empty string.
-fn limitation(kind: TransportKind, kernel: (u32, u32)) -> String {
-    if kind != TransportKind::Fuse || kernel >= MIN_FUSE_RESEND_KERNEL {
-        return String::new();
+fn limitation(kind: TransportKind, kernel: (u32, u32), selinux_mode: &str) -> String {
+    match kind {
+        TransportKind::Fuse if kernel < MIN_FUSE_RESEND_KERNEL => {
+            "before Linux 6.9, in-flight I/O hangs if the engine crashes: use nbd or ublk if available"
+        }
+        // The kernel checks the device's socket against the process that does the I/O.
+        TransportKind::Nbd if kernel < (6, 18) && selinux_mode == "1" => {
+            "with SELinux, I/O of a confined process such as QEMU can disconnect the device, unless this kernel has \
+             Linux commit 81ccca31214e: attach the disks of virtual machines with ublk or socket"
+        }
+        _ => "",
     }
-    "before Linux 6.9, in-flight I/O hangs if the engine crashes: use nbd or ublk if available".to_owned()
+    .to_owned()
 }
 
 /// Returns the remedy for a transport that needs a kernel driver, after trying to load the driver's module.
@@ -224,8 +238,15 @@ mod tests {
 
     #[test]
     fn fuse_has_a_limitation_on_old_kernels() {
-        assert!(limitation(TransportKind::Fuse, (6, 8)).contains("nbd"));
-        assert_eq!(limitation(TransportKind::Fuse, (6, 9)), "");
-        assert_eq!(limitation(TransportKind::Nbd, (5, 14)), "");
+        assert!(limitation(TransportKind::Fuse, (6, 8), "").contains("nbd"));
+        assert_eq!(limitation(TransportKind::Fuse, (6, 9), ""), "");
+        assert_eq!(limitation(TransportKind::Nbd, (5, 14), ""), "");
+    }
+
+    #[test]
+    fn nbd_has_a_limitation_where_selinux_checks_its_socket() {
+        assert!(limitation(TransportKind::Nbd, (5, 14), "1").contains("SELinux"));
+        assert_eq!(limitation(TransportKind::Nbd, (5, 14), "0"), "");
+        assert_eq!(limitation(TransportKind::Nbd, (6, 18), "1"), "");
     }
 }

@@ -10,6 +10,8 @@ use std::time::Duration;
 use stor_api::objects::{CheckResult, NodeFinding};
 use stor_satellite_storage::pool::subprocess::{self, CommandError};
 
+use crate::attach::transports::selinux_mode;
+
 /// Timeout for one call of `firewall-cmd`.
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of active zones that are queried, each with one call.
@@ -60,16 +62,17 @@ pub(super) fn open_command(ports: &str) -> String {
 
 /// Tests whether this process runs in a domain that may not manage devices.
 pub(super) fn selinux() -> Option<NodeFinding> {
-    // A confined container cannot read the mode.
-    let mode = fs::read_to_string("/sys/fs/selinux/enforce").unwrap_or_default();
-    selinux_finding(&mode, &fs::read_to_string("/proc/self/attr/current").ok()?)
+    selinux_finding(
+        &selinux_mode(),
+        &fs::read_to_string("/proc/self/attr/current").ok()?,
+    )
 }
 
 fn selinux_finding(mode: &str, context: &str) -> Option<NodeFinding> {
     // Other security modules use the same file, without the form USER:ROLE:TYPE:LEVEL.
     let domain = context.split(':').nth(2).filter(|name| name.ends_with("_t"))?;
     let remedy = match domain {
-        _ if mode.trim() == "0" => return Some(NodeFinding::passed("selinux", "", "SELinux is permissive")),
+        _ if mode == "0" => return Some(NodeFinding::passed("selinux", "", "SELinux is permissive")),
         "init_t" => {
             "restore the program's label with `restorecon -v $(command -v stor-satellite)`, and restart it"
         }

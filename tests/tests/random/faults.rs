@@ -35,7 +35,7 @@ pub(super) enum Kind {
     PowerOff,
     /// The machine is cut off, by the cuts with this number.
     Isolated(u32),
-    /// The client cannot connect to one controller, because of the cuts with this number. That excuses no stall.
+    /// The cuts with this number drop connections to a controller. The other daemons of its machine have no fault.
     NoRoute(u32),
     /// No host name can be looked up. That excuses no stall.
     NoDns,

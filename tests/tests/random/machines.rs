@@ -56,7 +56,11 @@ impl World {
             &network.machines(),
             traffic,
         ))?;
-        self.record(daemon, Kind::Isolated(number));
+        let kind = match traffic {
+            Traffic::Inbound => Kind::NoRoute(number),
+            _ => Kind::Isolated(number),
+        };
+        self.record(daemon, kind);
         Ok(true)
     }
 

@@ -210,7 +210,7 @@ pub(super) const OPERATIONS: &[(Group, u64, &str)] = &[
     (Overload, 1, "saturate disks"),
     (Network, 1, "saturate links"),
     (Network, 3, "isolate HOLDER|HOLDER|NODE|k1 all|control|data"),
-    (Network, 1, "isolate c1|c1|c2|c3 inbound"),
+    (Network, 1, "isolate c1|c1|c2|c3 inbound; kill HOLDER"),
     (Network, 1, "cut-route; kill HOLDER"),
     (Network, 1, "cut-dns; kill HOLDER; sleep 2; heal; kill SPARED"),
     (Remote, 1, "cut-remote|hang-remote"),

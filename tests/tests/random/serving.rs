@@ -143,7 +143,8 @@ impl World {
         2 * working > controllers.len()
             && reliable.count() >= volume.min_in_sync.into()
             && volume.attachments.iter().any(stays)
-            && self.medium(name).is_some()
+            // A node that the leader wrongly takes for offline has no listed device.
+            && (self.medium(name).is_some() || volume.attachments.iter().any(is_unknown))
             && !self.may_have_lost_writes(&volume.id)
             && !self.is_faulty(name)
             && volume.attachments.iter().all(|one| !self.is_faulty(&one.node))
@@ -244,4 +245,8 @@ impl World {
 
 fn stays(attachment: &Attachment) -> bool {
     attachment.state != AttachmentState::Detaching
+}
+
+fn is_unknown(attachment: &Attachment) -> bool {
+    attachment.state == AttachmentState::Unknown
 }

@@ -38,15 +38,18 @@ def minio(stor: Cluster) -> Iterator[DelayProxy]:
 
 
 def jobs(stor: Cluster, proxy: DelayProxy, count: int) -> Figures:
-    old = f"history@b{count - 5}"
+    old = [f"history@b{count - age}" for age in (5, 4)]
     # A release with a trash keeps a deleted backup until it is purged.
     has_trash = "purge" in stor.ctl("backup", "--help")
-    if has_trash:
-        stor.ctl("backup", "delete", old)
+    for name in old if has_trash else []:
+        stor.ctl("backup", "delete", name)
+    prune = f"backup {'purge' if has_trash else 'delete'}"
     lines = {
         "backup": f"backup create history@after{count}",
         "verification": f"backup verify history@after{count}",
-        "prune": f"backup {'purge' if has_trash else 'delete'} {old}",
+        # This one also removes the packs that all backups since the last prune have replaced.
+        "first prune": f"{prune} {old[0]}",
+        "next prune": f"{prune} {old[1]}",
     }
     figures: Figures = {}
     proxy.delay = LATENCY
