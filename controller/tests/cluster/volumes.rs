@@ -329,6 +329,8 @@ async fn class_supplies_defaults_and_dry_run_changes_nothing() {
         replicas: 3,
         pool: Some("sp01".into()),
         transport: Some("socket".into()),
+        // With a trash, the plan of the deletion would depend on whether the creation has finished.
+        keep_deleted_seconds: Some(0),
         ..ClassSpec::default()
     };
     client.send(calls::create_class(&class)).await.unwrap();

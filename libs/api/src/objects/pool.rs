@@ -218,7 +218,7 @@ pub struct ClassSpec {
     /// Checksums of new volumes. Default: on if the whole cluster supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<Checksums>,
-    /// Seconds for which a deleted volume and its snapshots stay in the trash. Default: 0, which deletes them at once.
+    /// Seconds for which a deleted volume and its snapshots stay in the trash. Default: 7 days. 0 deletes them at once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_deleted_seconds: Option<u64>,
 }

@@ -16,8 +16,7 @@ use stor_satellite_storage::pool::data::ReplicaData;
 /// cannot say itself.
 pub(super) fn find(data: &ReplicaData, range: ByteRange, known_hole: u64) -> Option<(Digests, Vec<u32>)> {
     let unit = digest::unit(range);
-    let mut holes = holes(data, range);
-    holes.push(ByteRange::new(range.offset, known_hole));
+    let (mut holes, mut listed) = (vec![ByteRange::new(range.offset, known_hole)], 0);
     let (mut digests, mut checksums) = (Digests::default(), Vec::new());
     // Bypass the page cache, as client reads do. The cache would return what was written instead of what is
     // on the disk.
@@ -25,6 +24,12 @@ pub(super) fn find(data: &ReplicaData, range: ByteRange, known_hole: u64) -> Opt
     let mut at = range.offset;
     while at < range.end() && u64::from(digests.read) < digest::MAX_READ {
         let part = ByteRange::new(at, unit.min(range.end() - at));
+        if at >= range.offset + listed {
+            // Only the start of a range with data is read, and listing the rest could take far longer than that.
+            let window = ByteRange::new(at, listed.max(digest::MAX_READ).min(range.end() - at));
+            holes.extend(holes_in(data, window));
+            listed += window.len;
+        }
         at = part.end();
         let hole = holes
             .iter()
@@ -55,7 +60,7 @@ pub(super) fn find(data: &ReplicaData, range: ByteRange, known_hole: u64) -> Opt
 }
 
 /// Parts that are known to be holes.
-fn holes(data: &ReplicaData, range: ByteRange) -> Vec<ByteRange> {
+fn holes_in(data: &ReplicaData, range: ByteRange) -> Vec<ByteRange> {
     let mut at = range.offset;
     let mut holes = Vec::new();
     for extent in data.extents(range) {
