@@ -200,7 +200,7 @@ fn only_replica_moves_without_reading_each_snapshot() -> anyhow::Result<()> {
             wait_for_snapshot_replicas(cluster, "db1", &snapshot.name, &["s2"])?;
         }
         let read = bytes_read(cluster)? - before;
-        ensure!(read < 6 * SIZE, "the move took {read} bytes of reads");
+        ensure!(read < 5 * SIZE, "the move took {read} bytes of reads");
         cluster.check_no_checksum_errors()
     })
 }

@@ -273,6 +273,31 @@ fn remaining_are_present(snapshot: &Snapshot, volume: &Volume, observed: &Observ
     })
 }
 
+/// Whether the move of a volume's only replica keeps its source until `newest` is rebuilt. The source then tells what has
+/// changed since that snapshot, and need not read it. A rebuild that fails keeps nothing.
+pub(super) fn move_awaits_rebuild(volume: &Volume, newest: &Snapshot, observed: &Observations) -> bool {
+    let replaced = volume.replaced(&volume.row);
+    let (old, new): (Vec<_>, Vec<_>) = volume.row.in_sync().partition(|id| replaced.contains(id));
+    let online_place = |id: &ReplicaId| {
+        let node = &volume.row.replicas.get(id)?.node;
+        observed
+            .online(node)
+            .then_some((node, &volume.locations.get(id)?.pool))
+    };
+    let ([old], [new]) = (old.as_slice(), new.as_slice()) else {
+        return false;
+    };
+    let Some((_, (node, pool))) = online_place(old).zip(online_place(new)) else {
+        return false;
+    };
+    let is_running = |(id, copy): (&ReplicaId, &SnapshotReplica)| {
+        copy.is_at(node, pool)
+            && copy.phase == SnapshotReplicaPhase::Creating
+            && reported_state(newest, *id, copy, observed) != Some(SnapshotReplicaState::Failed)
+    };
+    newest.needs_rebuild(volume, *new) || newest.replicas.iter().any(is_running)
+}
+
 /// Returns the commands that give every replica of a volume its snapshot replicas, and that delete surplus
 /// ones. For each volume and pool, one snapshot is rebuilt at a time, newest first. `uneven` holds ready
 /// snapshots in creation order.

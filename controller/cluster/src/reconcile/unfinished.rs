@@ -11,11 +11,12 @@ use std::time::Instant;
 
 use stor_catalogue::node::{self, EvacuationMode, Node};
 use stor_catalogue::snapshot::Snapshot;
-use stor_catalogue::volume::{self, VolumeFilter, unfinished};
+use stor_catalogue::volume::{self, Volume, VolumeFilter, unfinished};
 use stor_catalogue::{Action, ca, pool, replica, snapshot};
 use stor_decisions::observed::Observations;
 use stor_decisions::placement::evacuation;
 use stor_decisions::policy::Timeouts;
+use stor_replication::ids::VolumeId;
 
 use super::offline_resync::OfflineResync;
 use super::snapshots::{Rebuilds, SnapshotGroups};
@@ -132,9 +133,10 @@ async fn actions(
     resync.lost_nodes = lost.collect();
     actions.extend(groups.decide(&pending_snapshots, &snapshotted, &observed, Instant::now()));
     // The volume scan would start a volume's next rebuild only after 1 to 10 s.
-    let rebuilt = ids(rebuilds.ended(&pending_snapshots));
-    if !rebuilt.is_empty() {
-        let next = scans::snapshot_replicas(&mut view, &rebuilt).await?.into_iter();
+    let held = held_moves(&mut view, &unfinished.replaced).await?;
+    let due = ids(&rebuilds.ended(&pending_snapshots) | &held);
+    if !due.is_empty() {
+        let next = scans::snapshot_replicas(&mut view, &due).await?.into_iter();
         actions.extend(next.filter(|action| matches!(action, Action::RebuildSnapshotReplica(_))));
     }
     let missing = possibly_lost(&mut view, &pending_snapshots).await?;
@@ -155,8 +157,10 @@ async fn actions(
         &unfinished.removal_pending,
         &observed,
     ));
+    let mut replaced = unfinished.replaced;
+    replaced.retain(|volume| !held.contains(&volume.row.volume));
     actions.extend(pending_changes::replaced(
-        &unfinished.replaced,
+        &replaced,
         &resync.lost_nodes,
         &observed,
     ));
@@ -174,6 +178,25 @@ async fn actions(
     actions.truncate(MAX_PROPOSALS_PER_PASS);
     actions.extend(recovery_actions(cluster, &mut view, &nodes, &observed).await?);
     Ok(actions)
+}
+
+/// Returns the volumes whose move waits for the rebuild of their newest snapshot.
+async fn held_moves(view: &mut ReadView, replaced: &[Volume]) -> Result<BTreeSet<VolumeId>, ClusterError> {
+    let mut held = BTreeSet::new();
+    for volume in replaced
+        .iter()
+        .filter(|one| one.row.replicas.len() == 2 && !one.maybe_stale)
+    {
+        let all =
+            snapshot::snapshots(view.rows(), snapshot::SnapshotFilter::Volume(volume.row.volume)).await?;
+        let newest = all
+            .iter()
+            .rfind(|one| one.phase == snapshot::SnapshotPhase::Ready && one.clone.is_none());
+        if newest.is_some_and(|newest| snapshots::move_awaits_rebuild(volume, newest, &view.observations)) {
+            held.insert(volume.row.volume);
+        }
+    }
+    Ok(held)
 }
 
 /// Returns the snapshots that may have lost a replica: the pending ones, and those that a node reports as missing.
