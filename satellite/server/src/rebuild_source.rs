@@ -11,7 +11,7 @@ use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::Digest;
 use stor_replication::wire::{DIGEST, Header, Kind, Status, flags};
 use stor_satellite_storage::pool::changes::cache::{ChangeMapCache, Query};
-use stor_satellite_storage::pool::changes::{ChangeMap, merge};
+use stor_satellite_storage::pool::changes::merge;
 use stor_satellite_storage::pool::checked::{Sectors, is_damage};
 use stor_satellite_storage::pool::data::ReplicaData;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
@@ -63,18 +63,13 @@ pub(crate) fn changes(
     base: Base,
     range: ByteRange,
 ) -> Response {
-    let map = match base {
-        Base::Snapshot(base) => {
-            let query = Query {
-                store,
-                snapshot,
-                base: Some(base),
-                base_size: 0,
-            };
-            CHANGE_MAPS.get(&query).ok().filter(|map| map.knows_sharing())
-        }
-        Base::Replica(..) => ChangeMap::since(&store, snapshot, base).map(Arc::new),
+    let query = Query {
+        store,
+        snapshot,
+        base: Some(base),
+        base_size: 0,
     };
+    let map = CHANGE_MAPS.get(&query).ok().filter(|map| map.knows_sharing());
     map.and_then(|map| map.ranges(range).ok())
         .map_or(Response::Damaged, |changed| {
             let sectors = merge(changed.iter().map(|part| part.widened()).collect());

@@ -105,7 +105,7 @@ impl Unshared {
     /// Returns `None` if the pool cannot tell what is shared.
     pub(super) fn open(store: &ReplicaStore, key: SnapshotReplicaKey, base: Base) -> Option<Self> {
         Some(Self {
-            map: ChangeMap::since(store, key, base)?,
+            map: ChangeMap::to_verify(store, key, base)?,
             compares_tables: matches!(base, Base::Snapshot(_)),
             window: ByteRange::default(),
             ranges: Vec::new(),

@@ -14,6 +14,7 @@ mod power;
 mod targets;
 mod thin;
 mod thin_adopt;
+mod thin_aged;
 mod thin_backup;
 mod thin_changes;
 mod thin_checksums;

@@ -88,6 +88,11 @@ fn describe_step(step: &evacuation::Step) -> String {
         evacuation::EvacuationAction::InProgress(progress) => {
             format!("continue with volume {volume}: {progress}")
         }
+        evacuation::EvacuationAction::Follows(first) => {
+            format!(
+                "move the replica of volume {volume} from {node} after that of {first}, to share its blocks"
+            )
+        }
         evacuation::EvacuationAction::PendingRemoval => {
             format!("continue with volume {volume}: its engine is removing the replica")
         }

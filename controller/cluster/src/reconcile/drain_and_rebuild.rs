@@ -27,6 +27,7 @@ pub(super) fn actions(steps: Vec<Step>) -> Vec<Action> {
         }
         EvacuationAction::Replace(..)
         | EvacuationAction::InProgress(_)
+        | EvacuationAction::Follows(_)
         | EvacuationAction::PendingRemoval
         | EvacuationAction::Kept(_)
         | EvacuationAction::Blocked(_) => None,

@@ -157,6 +157,7 @@ pub(super) fn inventory() -> Vec<placement::Node> {
             overprovision_milli: 1000,
             max_volume: None,
             is_failing: false,
+            is_thin: false,
             report: placement::Report::Space {
                 capacity: 8192,
                 free: 8192,
@@ -180,6 +181,27 @@ fn evacuated_replica_gets_a_replacement() {
             ..
         })
     );
+}
+
+#[test]
+fn drain_sends_clones_to_a_thin_pool_one_at_a_time() {
+    let mut first = volume();
+    first.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::InSync;
+    let mut second = first.clone();
+    second.name = "clone".into();
+    let planned = |lost, is_thin, second: &Volume| {
+        let mut nodes = inventory();
+        nodes[2].pools[0].is_thin = is_thin;
+        let volumes = [first.clone(), second.clone()];
+        let causes = [evacuated("s1", lost)];
+        let steps = steps(&causes, &Failures::default(), &volumes, &BTreeMap::new(), nodes);
+        actions(steps).len()
+    };
+    assert_eq!(planned(false, true, &second), 1);
+    assert_eq!(planned(true, true, &second), 2, "a rebuild");
+    assert_eq!(planned(false, false, &second), 2, "a file pool");
+    second.family = uuid::Uuid::max();
+    assert_eq!(planned(false, true, &second), 2, "unrelated volumes");
 }
 
 #[test]

@@ -35,6 +35,7 @@ pub(super) fn node(name: &str, tags: &[&str]) -> placement::Node {
         overprovision_milli: 1_000,
         max_volume: None,
         is_failing: false,
+        is_thin: false,
         report: Report::Space {
             capacity: 100 * GIB,
             free: 90 * GIB,

@@ -14,6 +14,7 @@ use stor_catalogue::volume::{Volume, VolumePhase};
 use stor_catalogue::{Action, Time};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{Change, MAX_REPLICAS, ReplicaEntry, SyncState, decide};
+use uuid::Uuid;
 
 use crate::observed::Observations;
 use crate::placement::failed_pools::Failures;
@@ -104,6 +105,8 @@ pub enum EvacuationAction {
     Replace(Box<Action>, String, String),
     /// The replacement is being resynced. Holds a description for the user.
     InProgress(String),
+    /// The replacement waits for that of this related volume, with which it will then share blocks.
+    Follows(String),
     /// The replica is marked for removal, and its engine will remove it.
     PendingRemoval,
     /// The replacement is in sync, but the old replica is kept while another replica is out of sync.
@@ -168,6 +171,7 @@ pub fn steps(
                 .get_or_insert_with(|| format!("the node is {state}"));
         }
     }
+    let mut arriving = arriving(volumes, causes);
     let (expendable, in_use): (Vec<_>, Vec<_>) = volumes.iter().partition(|one| one.is_expendable());
     for volume in in_use.into_iter().chain(expendable) {
         // Each placement takes the earlier ones of this volume into account.
@@ -185,10 +189,18 @@ pub fn steps(
                 next_action =
                     EvacuationAction::GiveWay(Box::new(give_way(volume, item, *replica, &member.node)));
             }
-            if let EvacuationAction::Replace(action, ..) = &next_action
+            if let EvacuationAction::Replace(action, node, pool) = &next_action
                 && let Action::PlaceReplica(PlaceReplica { placement, .. }) = &**action
             {
                 placement::add_planned_replica(&mut planned, placement, Some(*replica));
+                // A rebuild does not wait, because redundancy matters more than space.
+                if is_thin(&nodes, node, pool) && !causes.is_lost(volume, *replica) {
+                    let place = (volume.family, node.clone(), pool.clone());
+                    let first = *arriving.entry(place).or_insert(&volume.name);
+                    if *first != volume.name {
+                        next_action = EvacuationAction::Follows(first.clone());
+                    }
+                }
             }
             steps.push(Step {
                 volume: volume.name.clone(),
@@ -199,6 +211,32 @@ pub fn steps(
         }
     }
     steps
+}
+
+/// The volumes whose replacements are being filled, by family, node and pool.
+fn arriving<'a>(volumes: &'a [Volume], causes: Causes<'_>) -> BTreeMap<(Uuid, String, String), &'a String> {
+    let mut found = BTreeMap::new();
+    for volume in volumes {
+        for (id, location) in &volume.locations {
+            if let Some(member) = volume.row.replicas.get(id).filter(|member| member.is_new())
+                && location.replaces.is_some_and(|old| causes.evacuates(volume, old))
+            {
+                found.insert(
+                    (volume.family, member.node.clone(), location.pool.clone()),
+                    &volume.name,
+                );
+            }
+        }
+    }
+    found
+}
+
+fn is_thin(nodes: &[placement::Node], node: &str, pool: &str) -> bool {
+    let mut pools = nodes
+        .iter()
+        .filter(|one| one.name == node)
+        .flat_map(|one| &one.pools);
+    pools.any(|one| one.name == pool && one.is_thin)
 }
 
 fn give_way(volume: &Volume, item: Item, replica: ReplicaId, node: &str) -> Action {

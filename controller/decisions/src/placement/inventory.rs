@@ -87,6 +87,7 @@ fn pool(row: &pool::Pool, tenants: &[Tenant], observed: &Observations) -> Pool {
         overprovision_milli: row.spec.overprovision_milli,
         max_volume: last.map(|report| report.max_volume_bytes).filter(|max| *max > 0),
         is_failing: crate::verdict::is_failing(row),
+        is_thin: row.spec.kind == pool::PoolKind::LvmThin,
         report: match report {
             None => Report::None,
             Some(report) if !report.error.is_empty() => Report::Failed(report.error.clone()),

@@ -116,6 +116,8 @@ pub struct Pool {
     pub max_volume: Option<u64>,
     /// Its disk may be failing, so it is chosen last.
     pub is_failing: bool,
+    /// It is a thin pool, in which a new replica shares blocks only with data that is already there.
+    pub is_thin: bool,
     /// The pool state that its node reports.
     pub report: Report,
 }

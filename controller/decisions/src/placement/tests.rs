@@ -18,6 +18,7 @@ fn pool(name: &str) -> Pool {
         overprovision_milli: 2_000,
         max_volume: None,
         is_failing: false,
+        is_thin: false,
         report: Report::Space {
             capacity: 100 * GIB,
             free: 80 * GIB,

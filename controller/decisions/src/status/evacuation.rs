@@ -54,6 +54,7 @@ fn stuck(node: &Node, facts: &StatusInputs<'_>) -> Option<Check> {
         }
         EvacuationAction::Replace(..)
         | EvacuationAction::InProgress(_)
+        | EvacuationAction::Follows(_)
         | EvacuationAction::PendingRemoval
         | EvacuationAction::Redirect(_)
         | EvacuationAction::GiveWay(_)

@@ -74,7 +74,7 @@ impl Storage {
                 .map(|source| (source.volume, source.snapshot, source.replica)),
             relative: wanted
                 .relative
-                .filter(|_| report.snapshots == SnapshotMethod::Reflink)
+                .filter(|_| matches!(report.snapshots, SnapshotMethod::Reflink | SnapshotMethod::Thin))
                 .map(|relative| report.store.path_of(relative)),
             downloaded: wanted.awaits_data,
             snapshots: snapshots_with_action(&self.desired, key, SnapshotAction::Create),

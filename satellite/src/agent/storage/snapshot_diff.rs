@@ -6,6 +6,7 @@ use stor_replication::ids::ReplicaId;
 use stor_satellite_storage::pool::changes::cache::Query;
 use stor_satellite_storage::pool::changes::diff;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
+use stor_satellite_storage::pool::staged::Base;
 use tokio::sync::mpsc;
 
 use super::Storage;
@@ -83,7 +84,7 @@ impl Storage {
             Query {
                 store,
                 snapshot,
-                base,
+                base: base.map(Base::Snapshot),
                 base_size,
             },
             size,

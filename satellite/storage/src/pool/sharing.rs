@@ -90,9 +90,12 @@ impl ReplicaData {
     }
 
     /// Writes `data`, but shares the sectors that the file `relative` has too. That file may change at any time, so the
-    /// comparison follows the sharing. After an error, the range must be written again.
+    /// comparison follows the sharing. A thin volume began as a snapshot of its relative, and needs only the comparison.
+    /// After an error, the range must be written again.
     pub fn write_sharing(&self, relative: &Path, range: ByteRange, data: &[u8]) -> io::Result<()> {
-        self.share(&Self::open(relative)?, vec![range])?;
+        if self.chunk.is_none() {
+            self.share(&Self::open(relative)?, vec![range])?;
+        }
         let shared = self.read(range)?;
         let differs = shared
             .chunks(PAGE)

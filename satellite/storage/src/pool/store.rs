@@ -10,7 +10,7 @@ use stor_replication::replica::SnapshotError;
 use uuid::Uuid;
 
 use super::backing::Key;
-use super::changes::ChangeMap;
+use super::changes::{ChangeMap, Purpose};
 use super::checked::Table;
 use super::data::ReplicaData;
 use super::disk_queue::Background;
@@ -21,6 +21,7 @@ use super::lvm::mapped_chunks::MappedChunks;
 use super::lvm::thin_volumes::{Part, ThinStore};
 use super::opened_files::OpenedFiles;
 use super::snapshots::SnapshotReplicaKey;
+use super::staged::Base;
 use super::table::place::Place;
 use super::table::reader::TableReader;
 use super::{PoolError, checks, lvm, marker};
@@ -185,7 +186,7 @@ impl ReplicaStore {
         snapshot: SnapshotReplicaKey,
         base: Option<SnapshotReplicaKey>,
     ) -> io::Result<ChangeMap> {
-        ChangeMap::open(self, snapshot, base)
+        ChangeMap::open(self, snapshot, base.map(Base::Snapshot), Purpose::Copy)
     }
 
     /// The allocation map of a replica of `size` bytes, if its holes can be found only in the pool's metadata.

@@ -46,6 +46,7 @@ impl Cluster {
                 overprovision_milli: 1_000_000,
                 max_volume: None,
                 is_failing: false,
+                is_thin: false,
                 report: Report::Space {
                     capacity: capacity * GIB,
                     free: capacity * GIB,

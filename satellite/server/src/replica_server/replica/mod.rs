@@ -365,6 +365,7 @@ impl Served {
                 data,
                 fua: false,
             } if self.shares_write(op) => {
+                self.thin_holes.note_write(range);
                 self.shared_writes.queued.insert(op, (range, data));
             }
             DiskAction::Write { range, data, fua } => {

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use stor_host::lock;
 
-use super::ChangeMap;
+use super::{ChangeMap, Purpose};
 use crate::pool::snapshots::SnapshotReplicaKey;
+use crate::pool::staged::Base;
 use crate::pool::store::{Location, ReplicaStore};
 
 /// Maximum number of maps, of up to 1 MiB each. It also limits the number of threads.
@@ -22,22 +23,25 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Time that a page waits for its map. Together with the scan, it must stay well below the controller's 20 s.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The snapshot replicas that a query compares.
+/// What a query compares.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Query {
-    /// The pool that holds both snapshot replicas.
+    /// The pool that holds both.
     pub store: ReplicaStore,
     /// The snapshot replica to examine.
     pub snapshot: SnapshotReplicaKey,
-    /// The snapshot replica to compare it with, if any.
-    pub base: Option<SnapshotReplicaKey>,
+    /// The data to compare it with, if any.
+    pub base: Option<Base>,
     /// The size that the catalogue records for the base, or zero without a base.
     pub base_size: u64,
 }
 
 impl Query {
     fn open(&self) -> io::Result<ChangeMap> {
-        Ok(ChangeMap::open(&self.store, self.snapshot, self.base)?.with_base_size(self.base_size))
+        Ok(
+            ChangeMap::open(&self.store, self.snapshot, self.base, Purpose::Copy)?
+                .with_base_size(self.base_size),
+        )
     }
 }
 

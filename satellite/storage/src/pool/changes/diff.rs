@@ -13,6 +13,7 @@ use stor_replication::snapshot_rebuild::UNIT;
 use super::cache::{ChangeMapCache, Query};
 use crate::pool::checked::is_damage;
 use crate::pool::data::ReplicaData;
+use crate::pool::staged::Base;
 
 /// Time limit of one scan. When it is reached, the scan returns the offset to resume from.
 const SCAN_TIME_LIMIT: Duration = Duration::from_secs(3);
@@ -36,8 +37,12 @@ pub struct ChangedExtents {
 /// blocks if there is no base. The base is treated as zeroes beyond its end.
 pub fn find(maps: &ChangeMapCache, query: &Query, from: u64, size: u64) -> io::Result<ChangedExtents> {
     let map = maps.get(query)?;
-    let open = |key| query.store.open_snapshot(key);
-    let (snapshot, base) = (open(query.snapshot)?, query.base.map(open).transpose()?);
+    let snapshot = query.store.open_snapshot(query.snapshot)?;
+    let base = match query.base {
+        None => None,
+        Some(Base::Snapshot(key)) => Some(query.store.open_snapshot(key)?),
+        Some(Base::Replica(..)) => return Err(io::ErrorKind::InvalidInput.into()),
+    };
     let (started, first) = (Instant::now(), from - from % UNIT);
     // Every scan makes progress, however slow the pool is.
     let is_done = |found: &ChangedExtents| {
@@ -159,7 +164,7 @@ mod tests {
 
     fn scan_all(snapshot: &Query, base: Option<&Query>) -> Vec<(u64, u64)> {
         let query = Query {
-            base: base.map(|base| base.snapshot),
+            base: base.map(|base| Base::Snapshot(base.snapshot)),
             ..snapshot.clone()
         };
         let found = find(&ChangeMapCache::default(), &query, 0, SIZE).unwrap();

@@ -22,6 +22,7 @@ use stor_replication::range::ByteRange;
 
 use crate::pool::data::ReplicaData;
 use crate::pool::lvm::change_bitmap::ChangeBitmap;
+use crate::pool::lvm::thin_delta::ThinBase;
 use crate::pool::lvm::thin_volumes::ThinStore;
 use crate::pool::snapshots::SnapshotReplicaKey;
 use crate::pool::staged::Base;
@@ -45,6 +46,12 @@ pub struct ChangeMap {
     snapshot_size: u64,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Purpose {
+    Copy,
+    Verify,
+}
+
 #[derive(Debug)]
 enum Source {
     Files(FilePair),
@@ -53,15 +60,20 @@ enum Source {
 }
 
 impl ChangeMap {
-    /// Opens the map of two snapshot replicas in the pool `store`. In a thin pool this scans the metadata,
+    /// Opens the map of a snapshot replica and other data in the pool `store`. In a thin pool this scans the metadata,
     /// which may take minutes. If that fails, the map reports everything as changed.
+    ///
+    /// A replica is written, so its map says only that a range was equal at some time.
     pub(super) fn open(
         store: &ReplicaStore,
         snapshot: SnapshotReplicaKey,
-        base: Option<SnapshotReplicaKey>,
+        base: Option<Base>,
+        purpose: Purpose,
     ) -> io::Result<Self> {
-        let open = |key| ReplicaData::open(&store.snapshot_path(key));
-        let (snapshot_file, base_file) = (open(snapshot)?, base.map(open).transpose()?);
+        let snapshot_file = ReplicaData::open(&store.snapshot_path(snapshot))?;
+        let base_file = base
+            .map(|base| ReplicaData::open(&store.path_of(base)))
+            .transpose()?;
         let snapshot_size = snapshot_file.size;
         let known_end = base_file
             .as_ref()
@@ -71,37 +83,28 @@ impl ChangeMap {
             Location::Thin(store) => {
                 // An open thin volume cannot be deleted.
                 drop((snapshot_file, base_file));
-                scan_thin_pool(store, snapshot, base, snapshot_size)
+                scan_thin_pool(store, snapshot, base, purpose, snapshot_size)
             }
+        };
+        let tables = match base {
+            None => TablePair::new(store, snapshot, None)?,
+            Some(Base::Snapshot(base)) => TablePair::new(store, snapshot, Some(base))?,
+            Some(Base::Replica(..)) => None,
         };
         Ok(Self {
             source,
-            tables: TablePair::new(store, snapshot, base)?,
+            tables,
             known_end,
             snapshot_size,
         })
     }
 
-    /// Opens the map of a snapshot replica and other data in its pool. Returns `None` unless the map [knows what they
-    /// share](Self::knows_sharing). A replica is written, so its map says only that a range was equal when it was asked for.
-    pub fn since(store: &ReplicaStore, snapshot: SnapshotReplicaKey, base: Base) -> Option<Self> {
-        let of_replica = |key| {
-            let snapshot = ReplicaData::open(&store.snapshot_path(snapshot))?;
-            let replica = ReplicaData::open(&store.replica_paths(key).0)?;
-            Ok(Self {
-                known_end: replica.size.min(snapshot.size),
-                snapshot_size: snapshot.size,
-                source: Source::Files(FilePair::new(snapshot, Some(replica))?),
-                tables: None,
-            })
-        };
-        let map = match (base, &store.0) {
-            (Base::Snapshot(base), _) => Self::open(store, snapshot, Some(base)),
-            (Base::Replica(volume, replica), Location::Directory(_)) => of_replica((volume, replica)),
-            // A scan of a thin volume is checked against its number of chunks, which writes change.
-            (Base::Replica(..), Location::Thin(_)) => return None,
-        };
-        map.ok().filter(Self::knows_sharing)
+    /// Opens the map of what a verification must read although `base` is good. Returns `None` unless the map [knows what
+    /// they share](Self::knows_sharing).
+    pub fn to_verify(store: &ReplicaStore, snapshot: SnapshotReplicaKey, base: Base) -> Option<Self> {
+        Self::open(store, snapshot, Some(base), Purpose::Verify)
+            .ok()
+            .filter(Self::knows_sharing)
     }
 
     /// Whether the pool tells which blocks are shared. Otherwise all data counts as changed.
@@ -169,11 +172,24 @@ pub fn within(ranges: &[ByteRange], range: ByteRange) -> Vec<ByteRange> {
 fn scan_thin_pool(
     store: &ThinStore,
     snapshot: SnapshotReplicaKey,
-    base: Option<SnapshotReplicaKey>,
+    base: Option<Base>,
+    purpose: Purpose,
     size: u64,
 ) -> Source {
-    let name = |(volume, snapshot, replica)| ThinStore::snapshot_name(volume, snapshot, replica);
-    let result = store.changed_chunks(&name(snapshot), base.map(name).as_deref(), size);
+    let base = base.map(|base| {
+        let is_in_use = matches!(base, Base::Replica(..));
+        ThinBase {
+            name: ThinStore::base_name(base),
+            is_in_use,
+            // Without a table to compare, only reading a hole shows that it once held data.
+            marks_holes: is_in_use && purpose == Purpose::Verify,
+        }
+    });
+    let result = store.changed_chunks(
+        &ThinStore::base_name(Base::Snapshot(snapshot)),
+        base.as_ref(),
+        size,
+    );
     let (pool, mut failing) = (store.path(), lock(&FAILING_POOLS));
     match result {
         Ok(bitmap) => {

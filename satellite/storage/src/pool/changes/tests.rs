@@ -74,7 +74,13 @@ impl Pool {
     }
 
     fn map(&self, snapshot: u128, base: Option<u128>) -> ChangeMap {
-        ChangeMap::open(&self.store, key(snapshot), base.map(key)).unwrap()
+        ChangeMap::open(
+            &self.store,
+            key(snapshot),
+            base.map(key).map(Base::Snapshot),
+            Purpose::Copy,
+        )
+        .unwrap()
     }
 
     /// Checks that all bytes of `range` that the map does not report are equal.
@@ -212,7 +218,7 @@ fn everything_is_changed_if_a_thin_pool_cannot_be_scanned() {
     let (_machine, store) = Machine::with_replica();
     let map = ChangeMap {
         tables: None,
-        source: scan_thin_pool(&store, key(2), Some(key(1)), SIZE),
+        source: scan_thin_pool(&store, key(2), Some(Base::Snapshot(key(1))), Purpose::Copy, SIZE),
         known_end: SIZE,
         snapshot_size: SIZE,
     };

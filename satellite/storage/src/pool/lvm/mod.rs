@@ -49,7 +49,7 @@ pub(super) mod stage;
 mod suspend_lock;
 #[cfg(test)]
 mod tests;
-mod thin_delta;
+pub(crate) mod thin_delta;
 pub mod thin_volumes;
 
 use std::collections::{BTreeMap, BTreeSet};

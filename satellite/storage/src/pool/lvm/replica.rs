@@ -4,6 +4,7 @@
 //! replica as existing ([`crate::pool::lvm::thin_volumes`]). The next attempt removes the leftovers of an
 //! interrupted one.
 
+use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Instant;
 
@@ -11,7 +12,9 @@ use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use stor_replication::replica::SnapshotError;
 use stor_satellite_control::failpoint;
 
+use crate::pool::data::ReplicaData;
 use crate::pool::lvm::preparation::PREPARATIONS;
+use crate::pool::lvm::report::Lv;
 use crate::pool::lvm::thin_volumes::{Pair, Part, ThinStore};
 use crate::pool::lvm::{METADATA_FULL_PERCENT, ThinError};
 use crate::pool::replica::ReplicaSpec;
@@ -41,6 +44,7 @@ pub(crate) fn create_if_requested(spec: &ReplicaSpec, store: &ThinStore) -> Resu
     let name = |part| ThinStore::name(spec.volume, spec.replica, part);
     match spec.source {
         None if spec.downloaded => {}
+        None if !in_sync && clone_relative(spec, store)? => {}
         None => store.create_volume(&name(Part::Data), spec.size)?,
         Some(snapshot) => restore(
             store,
@@ -72,14 +76,34 @@ fn find_uncached(spec: &ReplicaSpec, store: &ThinStore) -> Result<Pair, ThinErro
     store.find(spec.volume, spec.replica)
 }
 
-/// Creates a replica's data volume as a thin snapshot of a snapshot replica, and extends it to the volume's
-/// size.
-fn restore(store: &ThinStore, snapshot: &Path, name: &str, size: u64) -> Result<(), ThinError> {
-    let from = snapshot
-        .file_name()
-        .and_then(|name| name.to_str())
-        .unwrap_or_default();
-    store.clone_volume(from, name)?;
+/// Creates the data volume as a thin snapshot of the replica's relative, if that exists and is no larger. A thin pool
+/// shares only whole volumes. The full resync then overwrites what differs.
+fn clone_relative(spec: &ReplicaSpec, store: &ThinStore) -> Result<bool, OpenError> {
+    let Some(relative) = &spec.relative else {
+        return Ok(false);
+    };
+    let fits = |lv: Lv| lv.size <= spec.size.next_multiple_of(lv.group.extent.max(1));
+    if !store.named(name_of(relative))?.is_some_and(fits) {
+        return Ok(false);
+    }
+    let name = ThinStore::name(spec.volume, spec.replica, Part::Data);
+    restore(store, relative, &name, spec.size)?;
+    store.ensure_node(&name)?;
+    // No resync covers the rest of the last extent, which a larger volume would show later.
+    let zero_excess = |mut data: ReplicaData| data.resize(spec.size).and_then(|()| data.flush());
+    ReplicaData::open_to_write(&spec.data)
+        .and_then(zero_excess)
+        .map_err(at("zero the end of", &spec.data))?;
+    Ok(true)
+}
+
+fn name_of(device: &Path) -> &str {
+    device.file_name().and_then(OsStr::to_str).unwrap_or_default()
+}
+
+/// Creates a replica's data volume as a thin snapshot of the volume `from`, and extends it to the volume's size.
+fn restore(store: &ThinStore, from: &Path, name: &str, size: u64) -> Result<(), ThinError> {
+    store.clone_volume(name_of(from), name)?;
     match store.named(name)? {
         Some(created) => store.extend(&created, size),
         // The volume was removed right after its creation. The next check of the replica detects this.

@@ -58,17 +58,13 @@ pub(crate) fn snapshot(
     let unfinished = ThinStore::unfinished(&name(key));
     let mut cloned = None;
     if store.named(&unfinished).map_err(describe)?.is_none() {
-        let base_name = |base: &Base| match base {
-            Base::Snapshot(key) => name(*key),
-            Base::Replica(volume, replica) => ThinStore::name(*volume, *replica, Part::Data),
-        };
         // Skip a base that is smaller than the snapshot, because its clone would have to be extended.
         let fits = |base: &Base| {
-            let found = store.named(&base_name(base));
+            let found = store.named(&ThinStore::base_name(*base));
             matches!(found, Ok(Some(lv)) if lv.size >= size)
         };
         cloned = bases.iter().copied().find(fits);
-        match cloned.as_ref().map(base_name) {
+        match cloned.map(ThinStore::base_name) {
             Some(base) => store.clone_volume(&base, &unfinished).map_err(describe)?,
             None => store.create_volume(&unfinished, size).map_err(describe)?,
         }
@@ -93,4 +89,14 @@ pub(crate) fn publish(store: &ThinStore, key: SnapshotReplicaKey) -> Result<(), 
 
 fn name((volume, snapshot, replica): SnapshotReplicaKey) -> String {
     ThinStore::snapshot_name(volume, snapshot, replica)
+}
+
+impl ThinStore {
+    /// The name of the thin volume that holds the data of `base`.
+    pub(crate) fn base_name(base: Base) -> String {
+        match base {
+            Base::Snapshot(key) => name(key),
+            Base::Replica(volume, replica) => Self::name(volume, replica, Part::Data),
+        }
+    }
 }

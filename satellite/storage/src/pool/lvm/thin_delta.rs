@@ -2,7 +2,7 @@
 //!
 //! A missed change would corrupt a backup, so the result is checked against the kernel. The thin device ids
 //! come from the device-mapper tables instead of LVM's cached report, and the output must account for every
-//! chunk that the kernel counts for each volume.
+//! chunk that the kernel counts for each volume that is not in use.
 
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
@@ -28,7 +28,17 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ThinDevice {
     id: u64,
-    mapped_bytes: u64,
+    /// `None` for a volume in use, whose writes change the number.
+    mapped_bytes: Option<u64>,
+}
+
+/// The thin volume that another one is compared with.
+#[derive(Debug)]
+pub(crate) struct ThinBase {
+    pub(crate) name: String,
+    pub(crate) is_in_use: bool,
+    /// Whether a chunk that neither volume has mapped counts as changed.
+    pub(crate) marks_holes: bool,
 }
 
 /// The volumes to compare.
@@ -36,6 +46,7 @@ struct ThinDevice {
 struct Comparison {
     volume: ThinDevice,
     base: Option<ThinDevice>,
+    marks_holes: bool,
 }
 
 impl Comparison {
@@ -49,11 +60,11 @@ impl Comparison {
 impl ThinStore {
     /// The chunks in the first `size` bytes of the volume `name` that it does not share with `base`, or its
     /// mapped chunks if there is no base. May take minutes. The result lacks later writes, and the call
-    /// fails if a volume allocates or frees chunks while the scan starts.
+    /// fails if `name` allocates or frees chunks while the scan starts.
     pub(crate) fn changed_chunks(
         &self,
         name: &str,
-        base: Option<&str>,
+        base: Option<&ThinBase>,
         size: u64,
     ) -> Result<ChangeBitmap, ThinError> {
         // The package can change while the satellite runs.
@@ -89,21 +100,25 @@ impl ThinStore {
         })
     }
 
-    fn identify(&self, name: &str, base: Option<&str>) -> Result<Comparison, ThinError> {
+    fn identify(&self, name: &str, base: Option<&ThinBase>) -> Result<Comparison, ThinError> {
         let (mapped, _) = self.mapped()?;
-        let device = |name: &str| {
+        let device = |name: &str, is_in_use: bool| {
             let table = device_mapper::table(&mapped_name(&self.group, name)).map_err(ThinError::Mapper)?;
             let id = mapped
                 .pool_device(&self.group, &self.pool)
                 .and_then(|pool| thin_id(&table, pool));
             match (id, mapped.allocated(&self.group, name)) {
-                (Some(id), Some(mapped_bytes)) => Ok(ThinDevice { id, mapped_bytes }),
+                (Some(id), Some(bytes)) => Ok(ThinDevice {
+                    id,
+                    mapped_bytes: (!is_in_use).then_some(bytes),
+                }),
                 _ => Err(self.scan_error(format!("{name} is not an active thin volume of this pool"))),
             }
         };
         Ok(Comparison {
-            volume: device(name)?,
-            base: base.map(device).transpose()?,
+            volume: device(name, false)?,
+            base: base.map(|base| device(&base.name, base.is_in_use)).transpose()?,
+            marks_holes: base.is_some_and(|base| base.marks_holes),
         })
     }
 
@@ -145,6 +160,7 @@ fn parse(output: impl BufRead, comparison: Comparison, size: u64) -> io::Result<
     let (mut reader, mut buffer) = (quick_xml::Reader::from_reader(output), Vec::new());
     let mut changed = ChangeBitmap::new(size);
     let (mut chunk, mut ids, mut mapped_bytes) = (0, None, [0_u64; 2]);
+    let mut listed_end = 0;
     loop {
         buffer.clear();
         let element = match reader.read_event_into(&mut buffer).map_err(io::Error::other)? {
@@ -180,9 +196,21 @@ fn parse(output: impl BufRead, comparison: Comparison, size: u64) -> io::Result<
         if differs {
             changed.mark(range);
         }
+        if comparison.marks_holes {
+            changed.mark(ByteRange::new(
+                listed_end,
+                range.offset.saturating_sub(listed_end),
+            ));
+            listed_end = range.offset.saturating_add(range.len);
+        }
+    }
+    if comparison.marks_holes {
+        changed.mark(ByteRange::new(listed_end, size.saturating_sub(listed_end)));
     }
     let sides = comparison.sides();
-    if ids != Some(sides.map(|side| side.id)) || mapped_bytes != sides.map(|side| side.mapped_bytes) {
+    let is_complete = std::iter::zip(sides, mapped_bytes)
+        .all(|(side, listed)| side.mapped_bytes.is_none_or(|bytes| bytes == listed));
+    if ids != Some(sides.map(|side| side.id)) || !is_complete {
         return Err(io::Error::other(format!(
             "it lists {mapped_bytes:?} mapped bytes for the devices {ids:?}, but the kernel reports {sides:?}"
         )));
@@ -214,12 +242,24 @@ mod tests {
     fn device(id: u64, chunks: u64) -> ThinDevice {
         ThinDevice {
             id,
-            mapped_bytes: chunks * CHUNK,
+            mapped_bytes: Some(chunks * CHUNK),
         }
     }
 
     fn changed(output: &str, volume: ThinDevice, base: Option<ThinDevice>) -> io::Result<Vec<(u64, u64)>> {
-        let bitmap = parse(output.as_bytes(), Comparison { volume, base }, 100 * CHUNK)?;
+        let marks_holes = false;
+        marked(
+            output,
+            Comparison {
+                volume,
+                base,
+                marks_holes,
+            },
+        )
+    }
+
+    fn marked(output: &str, comparison: Comparison) -> io::Result<Vec<(u64, u64)>> {
+        let bitmap = parse(output.as_bytes(), comparison, 100 * CHUNK)?;
         let ranges = bitmap.ranges(ByteRange::new(0, 100 * CHUNK));
         Ok(ranges
             .iter()
@@ -241,6 +281,22 @@ mod tests {
     fn chunks_that_are_not_shared_are_changed() {
         let found = changed(DELTA, device(2, 22), Some(device(1, 21))).unwrap();
         assert_eq!(found, [(10, 10), (50, 1), (70, 2)]);
+    }
+
+    #[test]
+    fn base_in_use_vouches_only_for_shared_chunks() {
+        let comparison = |chunks| Comparison {
+            volume: device(2, chunks),
+            base: Some(ThinDevice {
+                id: 1,
+                mapped_bytes: None,
+            }),
+            marks_holes: true,
+        };
+        assert_eq!(marked(DELTA, comparison(22)).unwrap(), [(10, 90)]);
+        let later = DELTA.replace(r#"begin="0" length="10""#, r#"begin="4" length="6""#);
+        assert_eq!(marked(&later, comparison(18)).unwrap(), [(0, 4), (10, 90)]);
+        assert!(marked(DELTA, comparison(23)).is_err());
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub struct ReplicaSpec {
     pub create: Option<bool>,
     /// The snapshot replica in the same pool from which a new replica's data is initialized.
     pub source: Option<SnapshotReplicaKey>,
-    /// A file in the same pool with which the replica shares what it can, during its first resync.
+    /// A file or thin volume in the same pool with which the replica shares what it can, during its first resync.
     pub relative: Option<PathBuf>,
     /// With `create`: the unfinished data file or thin volume holds the initial data, and is flushed.
     pub downloaded: bool,
