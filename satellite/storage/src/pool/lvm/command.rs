@@ -19,7 +19,7 @@ use super::exclusive_usage::ExclusiveBytes;
 use super::filter;
 use super::metadata_snapshot::{self, METADATA_SCAN_TIMEOUT};
 use super::report::{self, Lv};
-use super::report_cache::ReportCache;
+use super::report_cache::{ReportCache, Series};
 use crate::pool::subprocess::{CommandError, command_line, run, run_while_working};
 
 /// Timeout for a report. A report takes seconds on a busy machine, unless a disk hangs.
@@ -277,6 +277,11 @@ impl Lvm {
     ) -> Result<Vec<Lv>, ThinError> {
         let query = || report::volumes(self, group);
         self.cache.volumes(group, mapped, check, query)
+    }
+
+    /// Starts a [`Series`] of changes, unless the group has one.
+    pub(super) fn start_series(&self, group: &str) -> Option<Series> {
+        self.cache.start_series(group)
     }
 
     /// Invalidates the cached report of a volume group.

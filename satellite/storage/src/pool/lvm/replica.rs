@@ -41,6 +41,7 @@ pub(crate) fn create_if_requested(spec: &ReplicaSpec, store: &ThinStore) -> Resu
     let metadata = NewMetadata::of(spec);
     found.meta.take_if(|_| metadata.is_staged);
     store.remove(&found)?;
+    let _series = store.lvm.start_series(&store.group);
     let name = |part| ThinStore::name(spec.volume, spec.replica, part);
     match spec.source {
         None if spec.downloaded => {}
@@ -136,6 +137,7 @@ pub(crate) fn check_snapshot(
 ) -> Result<(), SnapshotError> {
     let (group, store) = (&store.group, store.clone());
     PREPARATIONS.poll((volume, snapshot, replica), group, move || {
+        let _series = store.lvm.start_series(&store.group);
         check_space(&store)?;
         prepare_table()?;
         let name = ThinStore::snapshot_name(volume, snapshot, replica);

@@ -10,7 +10,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
+use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
 use stor_host::lock;
@@ -24,6 +25,8 @@ use crate::pool::subprocess::CommandError;
 
 /// Maximum age of a cached report.
 const CACHE_TTL: Duration = Duration::from_mins(1);
+/// How long after the start of a [`Series`] a query waits for its end.
+const SERIES_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Cached LVM state by volume group name, shared by all callers.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +43,34 @@ struct GroupState {
     last_repair: Mutex<Option<Repair>>,
     activating_pool: Mutex<Option<String>>,
     last_progress: Mutex<Option<Instant>>,
+    /// The thread that runs a [`Series`], and its start.
+    series: Mutex<Option<(ThreadId, Instant)>>,
+    series_ended: Condvar,
+}
+
+impl GroupState {
+    fn wait_for_series(&self) {
+        let series = lock(&self.series);
+        if let Some(awaited @ (owner, start)) = *series
+            && owner != thread::current().id()
+        {
+            let timeout = SERIES_TIMEOUT.saturating_sub(start.elapsed());
+            let is_running = |series: &mut Option<_>| *series == Some(awaited);
+            drop(self.series_ended.wait_timeout_while(series, timeout, is_running));
+        }
+    }
+}
+
+/// Several changes in a row by one thread. The queries of other threads wait until it is dropped, because a query
+/// delays the next change, which then outdates its result.
+#[derive(Debug)]
+pub(super) struct Series(Arc<GroupState>);
+
+impl Drop for Series {
+    fn drop(&mut self) {
+        *lock(&self.0.series) = None;
+        self.0.series_ended.notify_all();
+    }
 }
 
 #[derive(Debug, Default)]
@@ -106,6 +137,16 @@ impl ReportCache {
         *lock(&self.of(group).last_progress)
     }
 
+    /// Starts a series, unless the group has one.
+    pub(super) fn start_series(&self, group: &str) -> Option<Series> {
+        let state = self.of(group);
+        let mut series = lock(&state.series);
+        series.is_none().then(|| {
+            *series = Some((thread::current().id(), Instant::now()));
+            Series(Arc::clone(&state))
+        })
+    }
+
     /// Invalidates the group's cached report. Called before and after a change.
     pub(super) fn invalidate(&self, group: &str) {
         self.of(group).changes.fetch_add(1, Ordering::AcqRel);
@@ -120,8 +161,9 @@ impl ReportCache {
         check: impl Fn(&[Lv]) -> Result<(), ThinError>,
         query: impl FnOnce() -> Result<Vec<Lv>, CommandError>,
     ) -> Result<Vec<Lv>, ThinError> {
-        // Hold the lock during the query, so that other callers wait for the same result.
         let state = self.of(group);
+        state.wait_for_series();
+        // Hold the lock during the query, so that other callers wait for the same result.
         let mut last = lock(&state.last);
         let now = state.changes.load(Ordering::Acquire);
         match &*last {
@@ -230,6 +272,33 @@ mod tests {
         );
         assert_eq!(raced.unwrap(), []);
         assert_eq!(query("b", ""), 5);
+    }
+
+    #[test]
+    fn only_other_threads_wait_for_a_series() {
+        let (cache, step) = (ReportCache::default(), AtomicU64::new(0));
+        let step_of_query = || {
+            let mut seen = 0;
+            let query = || {
+                seen = step.load(Ordering::SeqCst);
+                Ok(Vec::new())
+            };
+            cache.volumes("a", &mapped(""), |_| Ok(()), query).unwrap();
+            seen
+        };
+        let series = cache.start_series("a").unwrap();
+        assert!(cache.start_series("a").is_none());
+        thread::scope(|scope| {
+            let other = scope.spawn(step_of_query);
+            for number in 1..=50 {
+                step.store(number, Ordering::SeqCst);
+                assert_eq!(step_of_query(), number);
+                cache.invalidate("a");
+                thread::sleep(Duration::from_millis(1));
+            }
+            drop(series);
+            assert_eq!(other.join().unwrap(), 50);
+        });
     }
 
     #[test]

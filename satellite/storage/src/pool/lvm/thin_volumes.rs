@@ -256,12 +256,11 @@ impl ThinStore {
 
     /// Makes sure that a volume of at least `size` bytes exists, is active and has its node.
     pub(crate) fn ensure_volume(&self, name: &str, size: u64) -> Result<(), ThinError> {
-        match self.named(name)? {
-            Some(lv) => {
-                self.activate(&[&lv])?;
-                self.extend(&lv, size)?;
-            }
-            None => self.create_volume(name, size)?,
+        // The volume is usually new, and a report takes as long as its creation.
+        if let Err(error) = self.create_volume(name, size) {
+            let lv = self.named(name)?.ok_or(error)?;
+            self.activate(&[&lv])?;
+            self.extend(&lv, size)?;
         }
         self.ensure_node(name)
     }
