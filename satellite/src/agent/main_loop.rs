@@ -73,9 +73,8 @@ pub(super) struct Node {
     last_report: Instant,
     /// The controller's last desired state, to which its deltas apply.
     received: DesiredState,
-    /// That state could not be written to disk and will be retried.
-    unwritten: bool,
-    retried: Instant,
+    /// When that state last failed to be written to disk, if it is to be retried.
+    unwritten_since: Option<Instant>,
     /// The last write error that was logged.
     last_logged_error: String,
     /// The leader has rejected this machine as a duplicate, and has sent no desired state since.
@@ -122,8 +121,7 @@ impl Node {
             scan_options,
             last_report: Instant::now(),
             received: DesiredState::default(),
-            unwritten: false,
-            retried: Instant::now(),
+            unwritten_since: None,
             last_logged_error: String::new(),
             write_failed: None,
         }
@@ -248,7 +246,10 @@ impl Node {
             Event::Tick => {
                 status_changed = false;
                 self.storage.tick();
-                if self.unwritten && self.retried.elapsed() >= WRITE_RETRY_INTERVAL {
+                if self
+                    .unwritten_since
+                    .is_some_and(|at| at.elapsed() >= WRITE_RETRY_INTERVAL)
+                {
                     self.accept(self.received.to_message());
                 }
             }
@@ -302,7 +303,7 @@ impl Node {
     }
 
     fn accept(&mut self, desired: proto::Desired) {
-        self.unwritten = false;
+        self.unwritten_since = None;
         let revision = desired.revision;
         let paths = &self.paths;
         let accepted: Result<Accepted, AgentError> = self.store.accept(desired, |accepted| {
@@ -328,8 +329,7 @@ impl Node {
             }
             // Do not act on a desired state that is not on disk, because it would be forgotten after a crash.
             Err(error) => {
-                self.unwritten = true;
-                self.retried = Instant::now();
+                self.unwritten_since = Some(Instant::now());
                 return self.record_write_result(Err(error));
             }
         }
@@ -344,7 +344,7 @@ impl Node {
             "another machine is running as this node; this machine will run no engines and serve no \
              replicas until it joins with a new token"
         );
-        (self.quarantined, self.unwritten) = (true, false);
+        (self.quarantined, self.unwritten_since) = (true, None);
         quarantine::kill_engines(&self.paths);
         let restricted = self.store.desired().map(quarantine::restrict);
         self.volumes

@@ -115,6 +115,35 @@ pub enum FlushState {
     Flushed,
 }
 
+/// What is known about the device.
+#[derive(Clone, Debug)]
+pub struct DeviceFacts {
+    /// The state of the device.
+    pub state: Device,
+    /// The agent holds the FUSE connection.
+    pub connection: bool,
+    /// The driver (nbd or ublk) of a device that queues requests in the kernel while it has no engine.
+    pub queueing_driver: Option<TransportKind>,
+    /// The ublk device is ready for a new engine: no engine has been started since it was prepared.
+    pub ublk_prepared: bool,
+    /// The device was forcibly removed from its users, and exists only because they still hold it open.
+    pub fenced: bool,
+    /// The last epoch whose engine used the FUSE connection or the nbd or ublk device, if any.
+    pub connection_epoch: Option<Epoch>,
+    /// The number of the secondary attachment that last used the device.
+    pub attachment: Option<u64>,
+    /// Whether the existing device was created read-only, or `None` if there is no device.
+    pub read_only: Option<bool>,
+    /// The engine serves a larger size than the device is known to have, and the device can be resized.
+    pub needs_resize: bool,
+    /// The earliest time for the next device operation (backoff after an error).
+    pub not_before: Instant,
+    /// A device operation is in progress, so no other may start.
+    pub busy: bool,
+    /// The progress of the flush that precedes the device's removal.
+    pub flush: FlushState,
+}
+
 /// All inputs from which the next step is decided.
 #[derive(Clone, Debug)]
 pub struct Facts {
@@ -133,36 +162,14 @@ pub struct Facts {
     pub hello_deadline: Option<Instant>,
     /// The running engine can leave its clients to the one that this node runs at the very next epoch.
     pub can_hand_over: bool,
-    /// The state of the device.
-    pub device: Device,
-    /// The agent holds the FUSE connection.
-    pub connection: bool,
-    /// The driver (nbd or ublk) of a device that queues requests in the kernel while it has no engine.
-    pub queueing_driver: Option<TransportKind>,
-    /// The ublk device is ready for a new engine: no engine has been started since it was prepared.
-    pub ublk_prepared: bool,
+    /// The device, if the transport has one.
+    pub device: DeviceFacts,
     /// The engine is completing I/O right now, even if with errors. It has not merely started.
     pub ready: bool,
-    /// The device was forcibly removed from its users, and exists only because they still hold it open.
-    pub fenced: bool,
     /// The attachment may need an encryption key that it does not have yet.
     pub locked: bool,
-    /// The last epoch whose engine used the FUSE connection or the nbd or ublk device, if any.
-    pub connection_epoch: Option<Epoch>,
     /// The number of this node's attachment.
     pub attachment: u64,
-    /// The number of the secondary attachment that last used the device.
-    pub device_attachment: Option<u64>,
-    /// Whether the existing device was created read-only, or `None` if there is no device.
-    pub loop_read_only: Option<bool>,
-    /// The engine serves a larger size than the device is known to have, and the device can be resized.
-    pub needs_resize: bool,
-    /// The earliest time for the next device operation (backoff after an error).
-    pub device_not_before: Instant,
-    /// A device operation is in progress, so no other may start.
-    pub device_busy: bool,
-    /// The progress of the flush that precedes the device's removal.
-    pub flush: FlushState,
     /// A catalogue request is outstanding.
     pub request_pending: bool,
     /// The earliest time for the next catalogue request (backoff after a rejection).
@@ -234,7 +241,7 @@ pub enum Step {
 pub fn next(facts: &Facts, now: Instant) -> Step {
     let stopping = matches!(facts.goal, Goal::Stop(_) | Goal::Halt);
     // A flush is valid only for the engine to which the device was connected at the time.
-    if facts.flush == FlushState::Flushed && !(stopping && facts.device == Device::Attached) {
+    if facts.device.flush == FlushState::Flushed && !(stopping && facts.device.state == Device::Attached) {
         return Step::ReleaseClaim;
     }
     match facts.goal {
@@ -274,16 +281,18 @@ fn serve(facts: &Facts, access: Access, now: Instant) -> Step {
             forwards: None,
             ..
         } if *epoch < row.view.epoch || access.secondary => stop_engine(facts, SHORT_GRACE, now),
-        _ if facts.device == Device::Unknown => with_device(facts, Step::Find, now),
+        _ if facts.device.state == Device::Unknown => with_device(facts, Step::Find, now),
         // The engine's mount or device has disappeared, and a running engine cannot be given a new one.
-        Engine::Running { .. } if (fuse || ublk) && facts.device == Device::None && !facts.device_busy => {
+        Engine::Running { .. }
+            if (fuse || ublk) && facts.device.state == Device::None && !facts.device.busy =>
+        {
             stop_engine(facts, SHORT_GRACE, now)
         }
-        Engine::Running { serving: true, .. } if fuse && facts.device == Device::Mounted => {
+        Engine::Running { serving: true, .. } if fuse && facts.device.state == Device::Mounted => {
             with_device(facts, Step::Attach, now)
         }
         Engine::Running { serving: true, .. }
-            if fuse && facts.device == Device::Attached && facts.needs_resize =>
+            if fuse && facts.device.state == Device::Attached && facts.device.needs_resize =>
         {
             with_device(facts, Step::Resize, now)
         }
@@ -301,7 +310,7 @@ fn serve(facts: &Facts, access: Access, now: Instant) -> Step {
             if facts.locked {
                 return Step::Wait(None);
             }
-            if fuse && facts.device == Device::None || ublk && !facts.ublk_prepared {
+            if fuse && facts.device.state == Device::None || ublk && !facts.device.ublk_prepared {
                 return with_device(facts, Step::Mount, now);
             }
             if now < *not_before {
@@ -330,12 +339,16 @@ fn promote(facts: &Facts, row: &VolumeRow, now: Instant) -> Step {
 
 /// Whether an engine at the row's epoch may reuse the existing device.
 fn can_reuse_device(facts: &Facts, access: Access, row: &VolumeRow) -> bool {
-    let kind = facts.queueing_driver.unwrap_or(TransportKind::Fuse);
+    let kind = facts.device.queueing_driver.unwrap_or(TransportKind::Fuse);
     let same_access = access.transport == kind
         && facts
-            .loop_read_only
+            .device
+            .read_only
             .is_none_or(|read_only| read_only == access.read_only);
-    match (&facts.device, facts.connection || facts.queueing_driver.is_some()) {
+    match (
+        &facts.device.state,
+        facts.device.connection || facts.device.queueing_driver.is_some(),
+    ) {
         (Device::None, false) => true,
         // A device without its FUSE connection, or the reverse, is dead and cannot be recovered.
         (Device::None, true) | (_, false) => false,
@@ -343,13 +356,14 @@ fn can_reuse_device(facts: &Facts, access: Access, row: &VolumeRow) -> bool {
         // serve all of the device's I/O.
         (_, true) if !same_access => false,
         // The device's users have lost writes. Some kernels would still allow it to be reconnected.
-        (_, true) if facts.fenced => false,
+        (_, true) if facts.device.fenced => false,
         // A shared attachment expects concurrent writers, so its device stays valid.
         //= docs/dev/replication.md#H6
-        (_, true) if facts.device_attachment == Some(facts.attachment) => true,
-        (_, true) if facts.device_attachment.is_some() && Mutation::DeviceOutlives.is_on() => true,
+        (_, true) if facts.device.attachment == Some(facts.attachment) => true,
+        (_, true) if facts.device.attachment.is_some() && Mutation::DeviceOutlives.is_on() => true,
         // If there was an epoch in between, another node may have written to the volume.
         (_, true) => facts
+            .device
             .connection_epoch
             .is_none_or(|last| !access.secondary && last.0.checked_add(1) == Some(row.view.epoch.0)),
     }
@@ -358,16 +372,16 @@ fn can_reuse_device(facts: &Facts, access: Access, row: &VolumeRow) -> bool {
 /// Connects an nbd or ublk device, but not while I/O is waiting for replicas. The kernel would repeatedly
 /// time out the connections of an nbd device that has several, and resend all requests each time.
 fn connect(facts: &Facts, now: Instant) -> Step {
-    match facts.device {
+    match facts.device.state {
         _ if !facts.ready => Step::Wait(None),
-        Device::Attached if facts.needs_resize => with_device(facts, Step::Resize, now),
+        Device::Attached if facts.device.needs_resize => with_device(facts, Step::Resize, now),
         Device::Attached => Step::Wait(None),
         _ => with_device(facts, Step::Attach, now),
     }
 }
 
 fn remove(facts: &Facts, now: Instant) -> Step {
-    if facts.connection {
+    if facts.device.connection {
         return Step::DropConnection;
     }
     with_device(facts, Step::TakeDown { force: true }, now)
@@ -389,14 +403,14 @@ fn stop(facts: &Facts, access: Access, now: Instant) -> Step {
     {
         return promote(facts, row, now);
     }
-    if facts.device == Device::Unknown {
+    if facts.device.state == Device::Unknown {
         return with_device(facts, Step::Find, now);
     }
-    if facts.device != Device::None {
-        let queues_requests = facts.queueing_driver.is_some();
-        return match (&facts.engine, facts.connection || queues_requests) {
+    if facts.device.state != Device::None {
+        let queues_requests = facts.device.queueing_driver.is_some();
+        return match (&facts.engine, facts.device.connection || queues_requests) {
             (Engine::Running { stopping: None, .. }, _)
-                if queues_requests && facts.device == Device::Mounted =>
+                if queues_requests && facts.device.state == Device::Mounted =>
             {
                 serve(facts, access, now)
             }
@@ -438,24 +452,24 @@ fn clear(facts: &Facts, now: Instant) -> Step {
     if let Engine::Running { .. } = facts.engine {
         return stop_engine(facts, SHORT_GRACE, now);
     }
-    if facts.connection {
+    if facts.device.connection {
         return Step::DropConnection;
     }
-    if facts.device == Device::Unknown {
+    if facts.device.state == Device::Unknown {
         return with_device(facts, Step::Find, now);
     }
-    if facts.device != Device::None || facts.device_busy {
+    if facts.device.state != Device::None || facts.device.busy {
         return with_device(facts, Step::TakeDown { force: true }, now);
     }
     Step::Forget
 }
 
 fn halt(facts: &Facts, now: Instant) -> Step {
-    if facts.device == Device::Unknown && matches!(facts.engine, Engine::Running { .. }) {
+    if facts.device.state == Device::Unknown && matches!(facts.engine, Engine::Running { .. }) {
         return with_device(facts, Step::Find, now);
     }
-    if facts.device != Device::None && matches!(facts.engine, Engine::Running { .. }) {
-        if facts.queueing_driver.is_some() && facts.device == Device::Mounted {
+    if facts.device.state != Device::None && matches!(facts.engine, Engine::Running { .. }) {
+        if facts.device.queueing_driver.is_some() && facts.device.state == Device::Mounted {
             // The device's writes must reach the engine first.
             return connect(facts, now);
         }
@@ -468,7 +482,7 @@ fn halt(facts: &Facts, now: Instant) -> Step {
 }
 
 fn take_down(facts: &Facts, now: Instant) -> Step {
-    match (facts.queueing_driver, facts.flush) {
+    match (facts.device.queueing_driver, facts.device.flush) {
         (Some(_), FlushState::NotFlushed) => with_device(facts, Step::Flush, now),
         (Some(_), FlushState::Flushing) => Step::Wait(None),
         (Some(_), FlushState::Flushed) | (None, _) => {
@@ -497,11 +511,11 @@ fn stop_engine(facts: &Facts, grace: Duration, now: Instant) -> Step {
 }
 
 fn with_device(facts: &Facts, step: Step, now: Instant) -> Step {
-    if facts.device_busy {
+    if facts.device.busy {
         return Step::Wait(None);
     }
-    if now < facts.device_not_before {
-        return Step::Wait(Some(facts.device_not_before));
+    if now < facts.device.not_before {
+        return Step::Wait(Some(facts.device.not_before));
     }
     step
 }

@@ -2,10 +2,11 @@
 //! the engine, and relays the engine's proposals to the catalogue.
 //!
 //! One task owns all state of the volume. It never blocks on the engine, a device or a controller: each
-//! result arrives as an event.
+//! result arrives as an event. The [`Supervisor`], the [`VolumeDevice`] and the [`Requests`] each own their data and
+//! their events. The methods of [`VolumeTask`] connect them.
 
 mod change;
-mod device_work;
+mod device;
 mod drbd;
 mod engine;
 mod file_server;
@@ -14,91 +15,35 @@ mod observed;
 mod preparation;
 mod proposals;
 mod report;
+mod requests;
 mod steps;
+mod supervisor;
 mod target;
 
-use std::collections::BTreeMap;
-use std::os::fd::OwnedFd;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use stor_device::blockdev::Claim;
-use stor_name::TransportKind;
 use stor_proto::satellite as proto;
-use stor_replication::ids::{Epoch, Milestone, ReplicaId, VolumeId};
-use stor_replication::volume_row::Change;
+use stor_replication::ids::{Epoch, ReplicaId, VolumeId};
 use stor_satellite_control::engine_control;
-use tokio::sync::{broadcast, mpsc, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
 use self::change::ChangeState;
+use self::device::{DeviceDone, DeviceEvent, VolumeDevice};
 use self::drbd::{DrbdEvent, DrbdState};
 use self::key::KeyState;
 use self::preparation::Preparation;
-use super::device::{ALL_NBD, Connected, DeviceError, DeviceSpec, DrbdLink, ExistingDevice};
-use super::engine_link::{Link, LinkEvent};
+use self::requests::{Origin, Requests};
+use self::supervisor::{Running, Supervisor};
+use super::engine_link::LinkEvent;
 use super::keys::SearchResult;
-use super::next_step::{self, Device, Goal, Step};
-use super::process::{self, ProcessId, SecondaryRecord};
+use super::next_step::{self, Goal, Step};
+use super::process::ProcessId;
 use super::{Context, Wanted, drbd_link};
 use crate::catalogue_requests::Reply;
 use crate::desired::DesiredEngine;
 use crate::desired::volume_row::Volume;
 use crate::gateway::VolumeTarget;
-
-/// A device operation is reported as slow after this time.
-const SLOW_DEVICE_THRESHOLD: Duration = Duration::from_secs(10);
-
-/// Capacity of the channels for link events and process exits.
-const EVENT_QUEUE_SIZE: usize = 64;
-
-/// A running engine process and the state it has reported.
-#[derive(Debug)]
-struct Running {
-    process: ProcessId,
-    /// The build ID of the engine's binary. Empty if it could not be determined.
-    build: String,
-    /// Empty until an adopted engine has sent its hello.
-    version: String,
-    epoch: Epoch,
-    since: Instant,
-    served: bool,
-    stopping: Option<Instant>,
-    /// When it last reported that a request had completed. The deadlines of a drain count from here.
-    progressed_at: Instant,
-    ended: bool,
-    /// See [`next_step::Engine::Running`].
-    forwards: Option<u64>,
-    link: Option<Link>,
-    /// The current link is connected, so the engine's last messages may still be unread.
-    up: bool,
-    /// The exit status, once the process has exited.
-    exited: Option<String>,
-    /// See [`next_step::Facts::hello_deadline`].
-    hello_deadline: Option<Instant>,
-    /// The engine has sent its hello on the current link.
-    hello_received: bool,
-    configured: Option<engine_control::Config>,
-    report: Option<engine_control::Report>,
-    /// Time of the engine's last report or hello. `None` until its first hello.
-    reported_at: Option<Instant>,
-    watcher: AbortHandle,
-}
-
-impl Running {
-    /// When the engine is considered hung if it sends no report. `None` until its first hello.
-    fn unresponsive_at(&self) -> Option<Instant> {
-        self.reported_at.map(|at| at + 3 * engine_control::HEARTBEAT)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.watcher.abort();
-    }
-}
 
 #[derive(Debug)]
 enum Event {
@@ -108,58 +53,13 @@ enum Event {
     /// A volume has a new user.
     Renew(VolumeId),
     Link(LinkEvent),
-    Exited {
-        process: ProcessId,
-        status: String,
-    },
     Response(Origin, Reply),
-    /// The result of a device operation, and a fresh lookup if the operation left the device's state
-    /// uncertain.
-    Device(DeviceDone, Option<Result<ExistingDevice, DeviceError>>),
-    WritebackDone(Result<Option<Claim>, DeviceError>),
-    /// An nbd device lost a connection.
-    LinkDead(u32),
+    Device(DeviceEvent),
     Key(SearchResult),
     Prepared(Preparation),
     Drbd(DrbdEvent),
-    Dial,
     Timer,
     AgentShutdown,
-}
-
-/// An exited process and its exit status.
-type Exit = (ProcessId, String);
-
-#[derive(Clone, Debug)]
-enum Origin {
-    Agent(Change),
-    Engine { id: u64, change: Change },
-}
-
-#[derive(Debug)]
-enum DeviceDone {
-    /// A lookup of the device.
-    LookedUp,
-    Mounted(Result<OwnedFd, DeviceError>),
-    /// The loop device's path, and whether it is read-only.
-    Attached(Result<PathBuf, DeviceError>, bool),
-    /// The ublk device's index and whether it is new, followed by whether it is read-only.
-    Created(Result<(u32, bool), DeviceError>, bool),
-    /// A connected nbd or ublk device, and the spec it was connected with.
-    Connected(Result<Connected, DeviceError>, DeviceSpec),
-    /// The DRBD link was given this name, or was removed.
-    Linked(Result<Option<DrbdLink>, DeviceError>, Option<String>),
-    Removed(Result<(), DeviceError>),
-    /// A resize to this size in bytes.
-    Resized(Result<(), DeviceError>, u64),
-}
-
-/// Writeback state of the device. See [`next_step::FlushState`].
-#[derive(Debug)]
-enum Writeback {
-    NotStarted,
-    InProgress(Instant),
-    Done(Option<Claim>),
 }
 
 /// The state of the per-volume task.
@@ -177,66 +77,16 @@ pub(super) struct VolumeTask {
     engine: Option<DesiredEngine>,
     latest: Option<Volume>,
     key: KeyState,
-    used_epoch: Epoch,
-    running: Option<Running>,
+    supervisor: Supervisor,
+    device: VolumeDevice,
+    requests: Requests,
     /// A detach is requested, or was withdrawn while one of its steps can still take effect.
     detaching: bool,
     change: ChangeState,
     drbd: DrbdState,
     target: VolumeTarget,
     file_server_deadline: Option<Instant>,
-    failures: u32,
-    not_before: Instant,
-    /// Why the last engine failed to start or exited unexpectedly.
-    last_failure: String,
-    connection: Option<Arc<OwnedFd>>,
-    connection_epoch: Option<Epoch>,
-    /// A [`super::fuse_keeper`] also holds `connection`.
-    has_keeper: bool,
-    /// The record of the most recently started secondary engine, if any.
-    secondary: Option<SecondaryRecord>,
-    device: Device,
-    device_path: Option<PathBuf>,
-    /// The device was forcibly abandoned, even if it is still in use. No engine will serve it again.
-    fenced: bool,
-    loop_read_only: Option<bool>,
-    /// The known size of the device in bytes.
-    device_size: u64,
-    /// Why the device cannot be resized. Empty until a resize has been attempted.
-    fixed_size_reason: String,
-    /// The driver and device index, for an nbd or ublk device.
-    driver: Option<(TransportKind, u32)>,
-    /// See [`next_step::Facts::ublk_prepared`].
-    free: bool,
-    dead_links: Option<broadcast::Receiver<u32>>,
     renewals: broadcast::Receiver<VolumeId>,
-    /// A connection was lost while the device was being connected.
-    relink: bool,
-    device_error: String,
-    device_not_before: Instant,
-    operations: JoinSet<(DeviceDone, Option<Result<ExistingDevice, DeviceError>>)>,
-    operation_since: Option<Instant>,
-    /// Writeback runs separately from `operations`: it may wait for an engine, which may itself wait for a
-    /// device operation.
-    writeback_task: JoinSet<Result<Option<Claim>, DeviceError>>,
-    writeback: Writeback,
-    requests: JoinSet<Option<(Origin, Reply)>>,
-    relayed: BTreeMap<u64, AbortHandle>,
-    /// The most recent relayed proposal that removes replicas from the in-sync set.
-    removal: Option<u64>,
-    request_pending: bool,
-    request_not_before: Instant,
-    rejection: String,
-    clean: Option<Epoch>,
-    /// The milestone that the engine of this epoch reported when it stopped.
-    final_milestone: (Epoch, Milestone),
-    /// The lost sectors in the last report of the engine of this epoch.
-    final_losses: (Epoch, Vec<u64>),
-    released: Option<Epoch>,
-    links: u64,
-    dial_at: Option<Instant>,
-    link_events: (mpsc::Sender<LinkEvent>, mpsc::Receiver<LinkEvent>),
-    exits: (mpsc::Sender<Exit>, mpsc::Receiver<Exit>),
 }
 
 impl VolumeTask {
@@ -247,17 +97,15 @@ impl VolumeTask {
         halt: watch::Receiver<bool>,
         (status, uses_local_replica_tx): (watch::Sender<Option<proto::EngineStatus>>, watch::Sender<bool>),
     ) -> Self {
-        let now = Instant::now();
-        let used = process::used_epoch(&context.paths, volume);
-        let secondary = process::secondary_record(&context.paths, volume);
-        let fenced = process::is_fenced(&context.paths, volume);
-        let change = ChangeState::load(&context, volume);
-        let drbd = DrbdState::new(drbd_link::is_recorded(&context.paths, volume));
-        let dead_links = context.devices.dead_links();
         Self {
             target: target::load(&context, volume),
             file_server_deadline: None,
             renewals: context.renewals.subscribe(),
+            supervisor: Supervisor::load(&context, volume),
+            device: VolumeDevice::load(&context, volume),
+            requests: Requests::new(&context, volume),
+            change: ChangeState::load(&context, volume),
+            drbd: DrbdState::new(drbd_link::is_recorded(&context.paths, volume)),
             context,
             volume,
             desired,
@@ -268,48 +116,7 @@ impl VolumeTask {
             engine: None,
             latest: None,
             key: KeyState::NotNeeded,
-            used_epoch: used,
-            running: None,
             detaching: false,
-            change,
-            drbd,
-            failures: 0,
-            not_before: now,
-            last_failure: String::new(),
-            connection: None,
-            connection_epoch: None,
-            has_keeper: false,
-            secondary,
-            device: Device::Unknown,
-            device_path: None,
-            fenced,
-            loop_read_only: None,
-            device_size: 0,
-            fixed_size_reason: String::new(),
-            driver: None,
-            free: false,
-            dead_links,
-            relink: false,
-            device_error: String::new(),
-            device_not_before: now,
-            operations: JoinSet::new(),
-            operation_since: None,
-            writeback_task: JoinSet::new(),
-            writeback: Writeback::NotStarted,
-            requests: JoinSet::new(),
-            relayed: BTreeMap::new(),
-            removal: None,
-            request_pending: false,
-            request_not_before: now,
-            rejection: String::new(),
-            clean: None,
-            final_milestone: Default::default(),
-            final_losses: Default::default(),
-            released: None,
-            links: 0,
-            dial_at: None,
-            link_events: mpsc::channel(EVENT_QUEUE_SIZE),
-            exits: mpsc::channel(EVENT_QUEUE_SIZE),
         }
     }
 
@@ -323,8 +130,8 @@ impl VolumeTask {
         self.apply_desired();
         if let Some(process) = adopted {
             tracing::info!(volume = %self.volume, %process, "adopted the volume's running engine");
-            let epoch = self.used_epoch;
-            self.track_engine(process, epoch, None);
+            let epoch = self.supervisor.used_epoch;
+            self.supervisor.track(process, epoch, None);
         }
         loop {
             let until = loop {
@@ -356,47 +163,31 @@ impl VolumeTask {
     }
 
     async fn event(&mut self, until: Option<Instant>) -> Event {
-        let slow = self
-            .device_busy_since()
-            .map(|since| since + SLOW_DEVICE_THRESHOLD)
-            .filter(|at| *at > Instant::now());
         let hung = self
+            .supervisor
             .running
             .as_ref()
-            .and_then(Running::unresponsive_at)
-            .filter(|at| *at > Instant::now());
-        let wake = [until, slow, hung].into_iter().flatten().min();
+            .and_then(Running::unresponsive_at);
+        let reports = [self.device.slow_at(), hung].into_iter().flatten();
+        let wake = reports.filter(|at| *at > Instant::now()).chain(until).min();
         tokio::select! {
             changed = self.desired.changed() => if changed.is_ok() { Event::DesiredChanged } else { Event::AgentShutdown },
             changed = self.halt.changed() => if changed.is_ok() { Event::HaltChanged } else { Event::AgentShutdown },
             () = self.resync_now.notified() => Event::ResyncNow,
             // After a lost message, the user asks again.
             volume = self.renewals.recv() => volume.map_or(Event::Timer, Event::Renew),
-            Some(event) = self.link_events.1.recv() => Event::Link(event),
-            Some((process, status)) = self.exits.1.recv() => Event::Exited { process, status },
-            Some(answered) = self.requests.join_next() => match answered {
+            event = self.supervisor.next_event() => event.map_or(Event::Timer, Event::Link),
+            Some(answered) = self.requests.next_answer() => match answered {
                 Ok(Some((origin, reply))) => Event::Response(origin, reply),
                 Ok(None) => Event::AgentShutdown,
                 // The request was cancelled.
                 Err(_) => Event::Timer,
             },
-            Some(done) = self.operations.join_next() => match done {
-                Ok((done, found)) => Event::Device(done, found),
-                Err(error) => {
-                    let error = DeviceError::Failed(error.to_string());
-                    Event::Device(DeviceDone::LookedUp, Some(Err(error)))
-                }
-            },
-            Some(done) = self.writeback_task.join_next() => Event::WritebackDone(match done {
-                Ok(done) => done,
-                Err(error) => Err(DeviceError::Failed(error.to_string())),
-            }),
+            event = self.device.next_event() => Event::Device(event),
             result = self.key.next_result() => Event::Key(result),
             Some(Ok(prepared)) = self.change.preparation.join_next() => Event::Prepared(prepared),
             Some(event) = self.drbd.next_event() => Event::Drbd(event),
             Some(()) = self.target.changed() => Event::Timer,
-            index = next_dead_link(&mut self.dead_links) => Event::LinkDead(index),
-            () = sleep_until_some(self.dial_at) => Event::Dial,
             () = sleep_until_some(wake) => Event::Timer,
         }
     }
@@ -406,19 +197,33 @@ impl VolumeTask {
             Event::DesiredChanged => self.apply_desired(),
             Event::HaltChanged | Event::Timer | Event::AgentShutdown => {}
             Event::Link(event) => self.link_event(event),
-            Event::Exited { process, status } => self.engine_exited(process, status),
             Event::Response(origin, reply) => self.on_response(origin, reply),
-            Event::Device(done, found) => self.device_done(done, found),
-            Event::WritebackDone(done) => self.on_writeback_done(done),
-            Event::LinkDead(index) => self.link_dead(index),
+            Event::Device(event) => self.on_device_event(event),
             Event::Key(result) => self.on_search_result(result),
             Event::Prepared(prepared) => self.change.prepared = Some(prepared),
             Event::Drbd(event) => self.on_drbd_event(event),
             Event::ResyncNow => self.send(&engine_control::ToEngine::ResyncNow),
             Event::Renew(volume) => self.renew(volume),
-            Event::Dial => self.dial(),
         }
         self.process_exit_if_drained();
+    }
+
+    fn on_device_event(&mut self, event: DeviceEvent) {
+        match event {
+            DeviceEvent::WritebackDone(done) => self.device.on_writeback_done(done),
+            DeviceEvent::LinkDead(index) => self.device.link_dead(index, self.change.is_switching()),
+            DeviceEvent::Done(done, found) => {
+                if matches!(
+                    done,
+                    DeviceDone::Attached(Ok(_), _) | DeviceDone::Connected(Ok(_), _)
+                ) {
+                    self.drbd.device_attached();
+                }
+                if let Some((result, name)) = self.device.operation_done(done, found, &self.supervisor) {
+                    self.on_linked(result, name);
+                }
+            }
+        }
     }
 
     fn apply_desired(&mut self) {
@@ -452,16 +257,16 @@ impl VolumeTask {
             self.detaching = matches!(goal, Goal::Stop(_));
             return;
         }
-        self.detaching = self.operation_since.is_some()
-            || !matches!(self.writeback, Writeback::NotStarted)
+        self.detaching = self.device.is_in_transition()
             || self
+                .supervisor
                 .running
                 .as_ref()
                 .is_some_and(|engine| engine.stopping.is_some())
-            || self.request_pending;
+            || self.requests.is_pending;
         if !self.detaching {
             // No later removal of the device will clear its error.
-            self.device_error.clear();
+            self.device.error.clear();
         }
     }
 
@@ -478,8 +283,7 @@ impl VolumeTask {
             .as_ref()
             .is_none_or(|latest| latest.row.view.epoch < epoch)
         {
-            self.request_not_before = Instant::now();
-            self.rejection.clear();
+            self.requests.epoch_changed();
         }
         self.latest = Some(volume);
     }
@@ -491,7 +295,7 @@ impl VolumeTask {
         let Some(volume) = self
             .latest
             .as_ref()
-            .filter(|_| self.running.as_ref().is_some_and(serves))
+            .filter(|_| self.supervisor.running.as_ref().is_some_and(serves))
         else {
             return false;
         };
@@ -536,20 +340,5 @@ async fn sleep_until_some(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,
-    }
-}
-
-/// Waits for an nbd device to lose a connection and returns its index. Cancel-safe.
-async fn next_dead_link(links: &mut Option<broadcast::Receiver<u32>>) -> u32 {
-    let Some(receiver) = links else {
-        return std::future::pending().await;
-    };
-    match receiver.recv().await {
-        Ok(index) => index,
-        Err(broadcast::error::RecvError::Lagged(_)) => ALL_NBD,
-        Err(broadcast::error::RecvError::Closed) => {
-            *links = None;
-            std::future::pending().await
-        }
     }
 }

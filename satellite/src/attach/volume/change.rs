@@ -126,7 +126,11 @@ impl VolumeTask {
 
     fn change_facts(&self, now: Instant) -> Facts<'_> {
         let change = &self.change;
-        let report = self.running.as_ref().and_then(|running| running.report.as_ref());
+        let report = self
+            .supervisor
+            .running
+            .as_ref()
+            .and_then(|running| running.report.as_ref());
         let prepared = change.prepared.as_ref();
         Facts {
             stage: change.stage,
@@ -134,6 +138,7 @@ impl VolumeTask {
             has_request: self.change_request().is_some(),
             is_detaching: matches!(self.goal(), Goal::Stop(_) | Goal::Nothing),
             engine: self
+                .supervisor
                 .running
                 .as_ref()
                 .map(|running| self.engine_facts(running, now)),
@@ -151,7 +156,7 @@ impl VolumeTask {
     }
 
     fn engine_facts(&self, running: &Running, now: Instant) -> Engine {
-        let state = self.engine_state();
+        let state = self.supervisor.state();
         Engine {
             is_target: self.is_target(&running.build),
             since: running.since,
@@ -164,7 +169,7 @@ impl VolumeTask {
             is_unresponsive: running.unresponsive_at().is_some_and(|at| at <= now),
             can_hand_over: running.hello_received,
             can_be_killed: self.transport() != Some(TransportKind::Fuse)
-                || (self.change.resends_fuse && self.connection.is_some()),
+                || (self.change.resends_fuse && self.device.connection.is_some()),
         }
     }
 
@@ -174,13 +179,13 @@ impl VolumeTask {
             |running: &Running| running.hello_deadline.is_some_and(|until| Instant::now() < until);
         if self.goal() == Goal::Halt {
             Some("the satellite is stopping")
-        } else if self.running.as_ref().is_some_and(is_unknown) {
+        } else if self.supervisor.running.as_ref().is_some_and(is_unknown) {
             Some("the engine has not answered the satellite")
         } else if matches!(self.key, KeyState::Searching { .. }) {
             Some("the satellite does not have the volume's key, which a new engine needs")
-        } else if self.engine_state() == Some(State::Failed) {
+        } else if self.supervisor.state() == Some(State::Failed) {
             Some("the engine has failed; detach the volume and attach it again")
-        } else if self.device_busy_since().is_some() {
+        } else if self.device.busy_since().is_some() {
             Some("an operation on the device is in progress")
         } else {
             None
@@ -221,7 +226,7 @@ impl VolumeTask {
             Step::Retry { until } => self.change.stage = Stage::Waiting { until },
             Step::Prepare { until } => self.prepare(until),
             Step::Switch { orderly } => self.switch(orderly, now),
-            Step::Kill => self.kill(now, "it did not hand over in time"),
+            Step::Kill => self.supervisor.kill(now, "it did not hand over in time"),
             Step::BeginProbation => {
                 let record = &mut self.change.record;
                 record.upgraded_to.clone_from(&self.context.builds.own().build.id);
@@ -231,7 +236,7 @@ impl VolumeTask {
                 self.change.stage = Stage::Probation { until };
             }
             Step::Done => {
-                let (record, running) = (&mut self.change.record, self.running.as_ref());
+                let (record, running) = (&mut self.change.record, self.supervisor.running.as_ref());
                 let both = record.previous.as_ref().zip(running);
                 record.pinned = self.change.target == Target::Previous
                     && both.is_some_and(|(previous, running)| previous.id == running.build);
@@ -240,14 +245,15 @@ impl VolumeTask {
             Step::Revert(reason) => {
                 // Kill first. An agent that crashes in between then repeats the decision.
                 if self
+                    .supervisor
                     .running
                     .as_ref()
                     .is_some_and(|running| self.is_target(&running.build))
                 {
-                    self.kill(now, &reason);
+                    self.supervisor.kill(now, &reason);
                 }
                 self.change.record.pinned = self.change.target == Target::Current;
-                (self.failures, self.not_before) = (0, now);
+                self.supervisor.forget_failures(now);
                 self.conclude(Phase::Reverted(reason));
             }
             Step::Impossible(reason) => self.conclude(Phase::Impossible(reason)),
@@ -255,7 +261,7 @@ impl VolumeTask {
     }
 
     fn prepare(&mut self, until: Instant) {
-        let running = self.running.as_ref();
+        let running = self.supervisor.running.as_ref();
         let (previous, copy_from) = match self.change.target {
             Target::Current => {
                 let build = |running: &Running| Build {
@@ -285,8 +291,8 @@ impl VolumeTask {
         let Ok(handover) = Arc::clone(&self.context.handovers).try_read_owned() else {
             return self.conclude(Phase::Impossible("the satellite is stopping".to_owned()));
         };
-        if let Some(connection) = &self.connection {
-            self.has_keeper = true;
+        if let Some(connection) = &self.device.connection {
+            self.device.has_keeper = true;
             if let Err(error) = fuse_keeper::start(&self.context, self.volume, connection) {
                 let reason = format!("cannot start the process that keeps the fuse device open: {error}");
                 return self.conclude(Phase::Impossible(reason));
@@ -307,30 +313,31 @@ impl VolumeTask {
             return self.conclude(Phase::Impossible(error.to_string()));
         }
         change.stage = Stage::Switching { since: Some(now) };
-        (self.failures, self.not_before) = (0, now);
+        self.supervisor.forget_failures(now);
         failpoint::point("handover-recorded");
         if orderly {
             tracing::info!(volume = %self.volume, "asking the engine to hand over");
             self.send(&ToEngine::HandOver);
         } else {
-            self.kill(now, "it cannot hand over in order");
+            self.supervisor.kill(now, "it cannot hand over in order");
         }
     }
 
     /// Takes over the FUSE connection of an agent that was killed during a switch.
     pub(super) async fn recover_connection(&mut self) {
         if let Some(connection) = fuse_keeper::fetch(&self.context.paths, self.volume).await {
-            (self.connection, self.has_keeper) = (Some(Arc::new(connection)), true);
-            self.connection_epoch = Some(self.used_epoch);
+            self.device
+                .adopt_connection(connection, self.supervisor.used_epoch);
+            self.device.has_keeper = true;
         }
     }
 
     /// Stops the keeper once an engine holds the connection for good, or the device has to fail.
     pub(super) fn stop_unneeded_keeper(&mut self) {
         let serves = |running: &Running| running.served && running.stopping.is_none();
-        let is_settled = !self.change.is_switching() && self.running.as_ref().is_some_and(serves);
-        if self.has_keeper && (is_settled || self.connection.is_none()) {
-            self.has_keeper = false;
+        let is_settled = !self.change.is_switching() && self.supervisor.running.as_ref().is_some_and(serves);
+        if self.device.has_keeper && (is_settled || self.device.connection.is_none()) {
+            self.device.has_keeper = false;
             fuse_keeper::stop(&self.context.paths, self.volume);
         }
     }
@@ -375,7 +382,7 @@ impl VolumeTask {
     /// Returns the binary of the next engine.
     pub(super) fn program(&mut self) -> Arc<Program> {
         let (change, builds) = (&mut self.change, &self.context.builds);
-        if change.record.pinned && self.failures >= MAX_PINNED_FAILURES {
+        if change.record.pinned && self.supervisor.failures() >= MAX_PINNED_FAILURES {
             tracing::error!(volume = %self.volume, "the previous build keeps failing; using the satellite's own");
             change.record.pinned = false;
         }
@@ -397,7 +404,7 @@ impl VolumeTask {
     /// Holds a connection of the old engine until the next one starts. An engine that was paused can hand over
     /// after the change was abandoned.
     pub(super) fn hold_client(&mut self, connection: NbdConnection, socket: Option<OwnedFd>) {
-        let (Some(running), Some(socket)) = (&self.running, socket) else {
+        let (Some(running), Some(socket)) = (&self.supervisor.running, socket) else {
             return;
         };
         if self.change.clients.len() < MAX_HELD_CLIENTS {

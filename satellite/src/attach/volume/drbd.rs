@@ -125,7 +125,7 @@ impl VolumeTask {
     /// Starts the next step, if any. Returns when it has to be called again.
     pub(super) fn advance_drbd(&mut self, now: Instant) -> Option<Instant> {
         self.drbd.blank_in = self.blank_attachment();
-        let has_device = self.device_path.is_some() && !self.fenced;
+        let has_device = self.device.path.is_some() && !self.device.is_fenced();
         if !has_device {
             self.drbd.unverified |= self.drbd.linked.take().is_some();
         }
@@ -157,10 +157,10 @@ impl VolumeTask {
             self.start_format();
         } else if !self.link_is_outdated() {
             self.drbd.was_ready = true;
-        } else if self.operation_since.is_none() {
+        } else if !self.device.has_operation() {
             let (volume, name) = (self.volume, self.drbd_name().map(str::to_owned));
-            self.run_device_operation(now, move |devices| {
-                DeviceDone::Linked(devices.set_drbd_link(volume, name.as_deref()), name)
+            self.device.run(now, move |devices| {
+                DeviceDone::Linked((devices.set_drbd_link(volume, name.as_deref()), name))
             });
         }
         None
@@ -188,7 +188,7 @@ impl VolumeTask {
     }
 
     fn start_format(&mut self) {
-        let is_serving = self.engine_state() == Some(State::Serving);
+        let is_serving = self.supervisor.state() == Some(State::Serving);
         if let Some(formatting) = &mut self.drbd.formatting
             && formatting.attempt.is_empty()
             && is_serving

@@ -33,13 +33,13 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
     let transport = task.engine.as_ref().map(|engine| engine.transport);
     let row = task.latest.as_ref().map(|volume| &volume.row);
     let secondary = task.engine.as_ref().filter(|engine| engine.forwards);
-    let (epoch, attachment) = match (&task.running, row) {
+    let (epoch, attachment) = match (&task.supervisor.running, row) {
         (Some(running), _) => (running.epoch.0, running.forwards.unwrap_or(0)),
         (None, _) if secondary.is_some() => (0, secondary.map_or(0, |engine| engine.attachment)),
         (None, Some(row)) => (row.view.epoch.0, 0),
         (None, None) => (0, 0),
     };
-    let running = task.running.as_ref();
+    let running = task.supervisor.running.as_ref();
     let report = running.and_then(|running| running.report.as_ref());
     let snapshot = report.and_then(|report| report.snapshot);
     Some(proto::EngineStatus {
@@ -49,7 +49,8 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         state: state.into(),
         reason,
         device: task
-            .device_path
+            .device
+            .path
             .as_ref()
             .filter(|_| !task.drbd.is_blank())
             .map_or_default(|path| path.display().to_string()),
@@ -65,7 +66,7 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         snapshot_stage: snapshot.map_or("", |(_, stage)| stage_name(stage)).to_owned(),
         scrub: report.and_then(|report| report.scrub.as_ref()).map(scrub),
         secondaries_revision: report.map_or(0, |report| report.secondaries_revision),
-        fenced: task.fenced,
+        fenced: task.device.is_fenced(),
         sector_size: task.engine.as_ref().map_or(0, |engine| engine.sector_size),
         wrapped_key: task
             .engine
@@ -81,7 +82,7 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         build: running.map_or_default(|running| running.build.clone()),
         change: task.change.record.status(),
         has_previous_build: task.has_previous_build(),
-        locked: task.running.is_none() && !task.key.problem().is_empty(),
+        locked: task.supervisor.running.is_none() && !task.key.problem().is_empty(),
         faults: report
             .iter()
             .flat_map(|report| &report.faults)
@@ -101,13 +102,13 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         supports_checksums: running.is_some_and(|running| running.reported_at.is_some()),
         io_wait_seconds: report.map_or(0, |report| report.io_wait_seconds),
         backlog: report.map_or(0, |report| report.backlog),
-        unresponsive: (task.running.as_ref())
+        unresponsive: (task.supervisor.running.as_ref())
             .and_then(Running::unresponsive_at)
             .is_some_and(|at| at <= Instant::now()),
         device_use: task.drbd.device_use().into(),
-        device_size: (task.device_path.is_some() && task.fixed_size_reason.is_empty())
-            .then_some(task.device_size),
-        system_error: task.device_error.clone(),
+        device_size: (task.device.path.is_some() && task.device.fixed_size_reason.is_empty())
+            .then_some(task.device.size),
+        system_error: task.device.error.clone(),
         target: task.target.status(),
     })
 }
@@ -154,7 +155,7 @@ fn stage_name(stage: SnapshotStage) -> &'static str {
 fn state(task: &VolumeTask, goal: Goal) -> Option<(proto::EngineState, String)> {
     use proto::EngineState as Reported;
     let stopping = task.detaching || matches!(goal, Goal::Stop(_) | Goal::Nothing | Goal::Halt);
-    let Some(running) = &task.running else {
+    let Some(running) = &task.supervisor.running else {
         let reported = if stopping {
             Reported::Stopping
         } else {
@@ -166,19 +167,19 @@ fn state(task: &VolumeTask, goal: Goal) -> Option<(proto::EngineState, String)> 
     if stopping {
         return Some((
             Reported::Stopping,
-            first_non_empty(&[&task.device_error, slow_device_reason(task)]),
+            first_non_empty(&[&task.device.error, slow_device_reason(task)]),
         ));
     }
     let Some(report) = &running.report else {
         return Some((
             Reported::Starting,
-            first_non_empty(&[&task.device_error, &task.last_failure]),
+            first_non_empty(&[&task.device.error, &task.supervisor.last_failure]),
         ));
     };
     Some(match report.state {
         State::Starting => (Reported::Starting, report.reason.clone()),
         // An attachment with a device is reported as serving only once the device is attached.
-        State::Serving if task.lacks_device() => match task.device_error.as_str() {
+        State::Serving if task.lacks_device() => match task.device.error.as_str() {
             "" => (
                 Reported::Starting,
                 first_non_empty(&[slow_device_reason(task), "creating the device"]),
@@ -186,7 +187,7 @@ fn state(task: &VolumeTask, goal: Goal) -> Option<(proto::EngineState, String)> 
             error => (Reported::Failed, error.to_owned()),
         },
         State::Serving => task.drbd_obstacle().unwrap_or_else(|| {
-            let reason = first_non_empty(&[&task.fixed_size_reason, &report.reason]);
+            let reason = first_non_empty(&[&task.device.fixed_size_reason, &report.reason]);
             (Reported::Serving, reason)
         }),
         State::Suspended => (Reported::Suspended, report.reason.clone()),
@@ -208,23 +209,23 @@ fn without_engine(task: &VolumeTask, stopping: bool) -> Option<String> {
     if stopping {
         let remains = ours
             || !task.target.is_absent()
-            || match task.device {
+            || match task.device.state {
                 Device::None => false,
                 // Without an error, the first lookup has not finished yet.
-                Device::Unknown => !task.device_error.is_empty(),
+                Device::Unknown => !task.device.error.is_empty(),
                 Device::Mounted | Device::Attached => true,
             };
         // The writes that are queued in a device need an engine.
-        let missing_key = if task.device == Device::None {
+        let missing_key = if task.device.state == Device::None {
             ""
         } else {
             task.key.problem()
         };
         return remains.then(|| {
             first_non_empty(&[
-                &task.device_error,
+                &task.device.error,
                 slow_device_reason(task),
-                &task.rejection,
+                &task.requests.rejection,
                 missing_key,
             ])
         });
@@ -238,23 +239,23 @@ fn without_engine(task: &VolumeTask, stopping: bool) -> Option<String> {
     if !task.key.problem().is_empty() {
         return Some(task.key.problem().to_owned());
     }
-    if task.request_pending {
+    if task.requests.is_pending {
         let waiting = "waiting for a controller to assign a new epoch";
-        return Some(match task.last_failure.as_str() {
+        return Some(match task.supervisor.last_failure.as_str() {
             "" => waiting.to_owned(),
             end => format!("{end}; {waiting}"),
         });
     }
     Some(first_non_empty(&[
-        &task.rejection,
-        &task.device_error,
+        &task.requests.rejection,
+        &task.device.error,
         slow_device_reason(task),
-        &task.last_failure,
+        &task.supervisor.last_failure,
     ]))
 }
 
 fn slow_device_reason(task: &VolumeTask) -> &'static str {
-    if task.device_is_slow() {
+    if task.device.is_slow() {
         "the kernel is slow to create or remove the device: check for hung I/O"
     } else {
         ""

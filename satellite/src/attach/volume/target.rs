@@ -32,7 +32,7 @@ impl VolumeTask {
     }
 
     fn is_replaced(&self) -> bool {
-        self.fenced || self.engine_state() == Some(State::Fenced)
+        self.device.is_fenced() || self.supervisor.state() == Some(State::Fenced)
     }
 
     fn stop_target(&mut self) {
@@ -46,20 +46,22 @@ impl VolumeTask {
         if goal == Goal::Unknown || self.desired.has_changed().unwrap_or(true) {
             return;
         }
-        let state = self.engine_state();
+        let state = self.supervisor.state();
         let may_serve = matches!(goal, Goal::Serve(_)) && !self.is_replaced();
         let target = self.engine.as_ref().and_then(|engine| engine.target.as_ref());
         let Some(target) = target.filter(|_| may_serve) else {
             return self.stop_target();
         };
-        let is_ready = self.device == Device::Attached && state == Some(State::Serving);
+        let is_ready = self.device.state == Device::Attached && state == Some(State::Serving);
         let backing = Backing {
             device: self
-                .device_path
+                .device
+                .path
                 .as_deref()
                 .filter(|_| is_ready)
-                .map(|path| (path, self.device_size)),
+                .map(|path| (path, self.device.size)),
             lease: self
+                .supervisor
                 .running
                 .as_ref()
                 .and_then(|running| running.report.as_ref()?.lease_expiry),

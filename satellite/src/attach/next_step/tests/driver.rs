@@ -10,10 +10,10 @@ const NBD: Access = Access {
 
 /// Adds an nbd device that was last connected to the engine of `epoch`.
 fn nbd(facts: &mut Facts, device: Device, epoch: u64) {
-    facts.device = device;
-    facts.queueing_driver = Some(TransportKind::Nbd);
-    facts.connection_epoch = Some(Epoch(epoch));
-    facts.loop_read_only = Some(false);
+    facts.device.state = device;
+    facts.device.queueing_driver = Some(TransportKind::Nbd);
+    facts.device.connection_epoch = Some(Epoch(epoch));
+    facts.device.read_only = Some(false);
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn nbd_device_is_handed_to_the_next_engine() {
                 "device is fenced but still mounted",
                 |f, _| {
                     nbd(f, Device::Mounted, 2);
-                    f.fenced = true;
+                    f.device.fenced = true;
                 },
                 force_remove,
             ),
@@ -54,15 +54,15 @@ fn nbd_device_is_handed_to_the_next_engine() {
                 "device is read-only",
                 |f, _| {
                     nbd(f, Device::Mounted, 2);
-                    f.loop_read_only = Some(true);
+                    f.device.read_only = Some(true);
                 },
                 force_remove,
             ),
             (
                 "device uses another transport",
                 |f, _| {
-                    f.device = Device::Mounted;
-                    f.connection = true;
+                    f.device.state = Device::Mounted;
+                    f.device.connection = true;
                 },
                 Step::DropConnection,
             ),
@@ -99,7 +99,7 @@ fn nbd_device_is_handed_to_the_next_engine() {
                 "the volume has grown",
                 |f, _| {
                     nbd(f, Device::Attached, 3);
-                    (f.engine, f.ready, f.needs_resize) = (running(3, None), true, true);
+                    (f.engine, f.ready, f.device.needs_resize) = (running(3, None), true, true);
                 },
                 Step::Resize,
             ),
@@ -107,7 +107,7 @@ fn nbd_device_is_handed_to_the_next_engine() {
                 "the volume has grown while I/O is suspended",
                 |f, _| {
                     nbd(f, Device::Attached, 3);
-                    (f.engine, f.needs_resize) = (running(3, None), true);
+                    (f.engine, f.device.needs_resize) = (running(3, None), true);
                 },
                 rest,
             ),
@@ -178,7 +178,7 @@ const UBLK: Access = Access {
 /// Adds a ublk device that was last served by the engine of `epoch`.
 fn ublk(facts: &mut Facts, device: Device, epoch: u64) {
     nbd(facts, device, epoch);
-    facts.queueing_driver = Some(TransportKind::Ublk);
+    facts.device.queueing_driver = Some(TransportKind::Ublk);
 }
 
 #[test]
@@ -189,17 +189,17 @@ fn ublk_device_is_created_first_and_handed_to_the_next_engine() {
     let force_remove = Step::TakeDown { force: true };
     let free = |f: &mut Facts, epoch| {
         ublk(f, Device::Mounted, epoch);
-        f.ublk_prepared = true;
+        f.device.ublk_prepared = true;
     };
     assert_steps(
         &facts(Goal::Serve(UBLK), 3, 2, now),
         now,
         &[
             ("no engine and no device", |_, _| {}, Step::Mount),
-            ("device is being created", |f, _| f.device_busy = true, rest),
+            ("device is being created", |f, _| f.device.busy = true, rest),
             (
                 "backoff after device creation failed",
-                |f, now| f.device_not_before = now + LONG_GRACE,
+                |f, now| f.device.not_before = now + LONG_GRACE,
                 Step::Wait(Some(now + LONG_GRACE)),
             ),
             (
@@ -216,7 +216,7 @@ fn ublk_device_is_created_first_and_handed_to_the_next_engine() {
                 "device is read-only",
                 |f, _| {
                     ublk(f, Device::Mounted, 2);
-                    f.loop_read_only = Some(true);
+                    f.device.read_only = Some(true);
                 },
                 force_remove,
             ),
@@ -258,7 +258,7 @@ fn ublk_device_is_created_first_and_handed_to_the_next_engine() {
                 "the volume has grown",
                 |f, _| {
                     ublk(f, Device::Attached, 3);
-                    (f.engine, f.ready, f.needs_resize) = (running(3, None), true, true);
+                    (f.engine, f.ready, f.device.needs_resize) = (running(3, None), true, true);
                 },
                 Step::Resize,
             ),
@@ -325,14 +325,14 @@ fn writeback_blocks_neither_engine_restart_nor_forced_removal() {
         let facts_at = |epoch, written| {
             let mut facts = facts(Goal::Stop(transport), epoch, 3, now);
             nbd(&mut facts, Device::Attached, 3);
-            facts.queueing_driver = Some(transport.transport);
-            (facts.engine, facts.ready, facts.flush) = (running(3, None), true, written);
+            facts.device.queueing_driver = Some(transport.transport);
+            (facts.engine, facts.ready, facts.device.flush) = (running(3, None), true, written);
             facts
         };
         let crash_engine = |f: &mut Facts| {
-            f.device = Device::Mounted;
+            f.device.state = Device::Mounted;
             f.engine = Engine::Absent {
-                not_before: f.device_not_before,
+                not_before: f.device.not_before,
             };
         };
         let in_progress = facts_at(3, FlushState::Flushing);
@@ -342,7 +342,7 @@ fn writeback_blocks_neither_engine_restart_nor_forced_removal() {
             "writeback has no timeout"
         );
         let mut unlinked = in_progress.clone();
-        unlinked.device = Device::Mounted;
+        unlinked.device.state = Device::Mounted;
         assert_eq!(
             next(&unlinked, now),
             Step::Attach,
@@ -375,7 +375,7 @@ fn writeback_blocks_neither_engine_restart_nor_forced_removal() {
         crash_engine(&mut forced);
         forced.goal = Goal::Nothing;
         assert_eq!(next(&forced, now), Step::TakeDown { force: true });
-        forced.flush = FlushState::Flushed;
+        forced.device.flush = FlushState::Flushed;
         assert_eq!(
             next(&forced, now),
             Step::ReleaseClaim,

@@ -11,30 +11,36 @@ fn serve_mounts_fuse_then_spawns_engine_then_attaches_loop_device() {
         now,
         &[
             ("no engine and no device", |_, _| {}, Step::Mount),
-            ("being mounted", |f, _| f.device_busy = true, rest),
+            ("being mounted", |f, _| f.device.busy = true, rest),
             (
                 "mounted",
-                |f, _| (f.device, f.connection) = (Device::Mounted, true),
+                |f, _| (f.device.state, f.device.connection) = (Device::Mounted, true),
                 Step::Spawn { epoch: Epoch(3) },
             ),
             (
                 "mount has no FUSE connection",
-                |f, _| f.device = Device::Attached,
+                |f, _| f.device.state = Device::Attached,
                 Step::TakeDown { force: true },
             ),
             (
                 "a used epoch is replaced first",
-                |f, _| (f.used, f.device) = (Epoch(3), Device::Attached),
+                |f, _| (f.used, f.device.state) = (Epoch(3), Device::Attached),
                 Step::RequestRestart { expect: Epoch(3) },
             ),
             (
                 "engine is serving",
-                |f, _| (f.engine, f.device, f.connection) = (running(3, None), Device::Mounted, true),
+                |f, _| {
+                    (f.engine, f.device.state, f.device.connection) =
+                        (running(3, None), Device::Mounted, true);
+                },
                 Step::Attach,
             ),
             (
                 "engine is serving and device is attached",
-                |f, _| (f.engine, f.device, f.connection) = (running(3, None), Device::Attached, true),
+                |f, _| {
+                    (f.engine, f.device.state, f.device.connection) =
+                        (running(3, None), Device::Attached, true);
+                },
                 rest,
             ),
             (
@@ -52,7 +58,7 @@ fn serve_mounts_fuse_then_spawns_engine_then_attaches_loop_device() {
                         ended: false,
                         forwards: None,
                     };
-                    f.device = Device::Mounted;
+                    f.device.state = Device::Mounted;
                 },
                 rest,
             ),
@@ -61,8 +67,8 @@ fn serve_mounts_fuse_then_spawns_engine_then_attaches_loop_device() {
 }
 
 fn connected(facts: &mut Facts, last: Option<u64>) {
-    (facts.device, facts.connection) = (Device::Attached, true);
-    facts.connection_epoch = last.map(Epoch);
+    (facts.device.state, facts.device.connection) = (Device::Attached, true);
+    facts.device.connection_epoch = last.map(Epoch);
 }
 
 #[test]
@@ -80,42 +86,42 @@ fn device_is_reused_only_across_consecutive_epochs() {
         ),
         (
             "a device operation is blocked on the connection",
-            |f, _| f.device_busy = true,
+            |f, _| f.device.busy = true,
             Step::DropConnection,
         ),
         (
             "connection was closed",
-            |f, _| f.connection = false,
+            |f, _| f.device.connection = false,
             Step::TakeDown { force: true },
         ),
         (
             "device was removed",
-            |f, _| (f.device, f.connection) = (Device::None, false),
+            |f, _| (f.device.state, f.device.connection) = (Device::None, false),
             Step::Mount,
         ),
         (
             "new mount",
-            |f, _| (f.device, f.connection_epoch) = (Device::Mounted, None),
+            |f, _| (f.device.state, f.device.connection_epoch) = (Device::Mounted, None),
             Step::Spawn { epoch: Epoch(7) },
         ),
         (
             "device from the previous epoch",
-            |f, _| (f.used, f.connection_epoch) = (Epoch(6), Some(Epoch(6))),
+            |f, _| (f.used, f.device.connection_epoch) = (Epoch(6), Some(Epoch(6))),
             spawn,
         ),
         (
             "epoch file is missing",
-            |f, _| f.connection_epoch = Some(Epoch(0)),
+            |f, _| f.device.connection_epoch = Some(Epoch(0)),
             Step::DropConnection,
         ),
         (
             "epoch file is unreadable",
-            |f, _| f.connection_epoch = Some(Epoch(u64::MAX)),
+            |f, _| f.device.connection_epoch = Some(Epoch(u64::MAX)),
             Step::DropConnection,
         ),
         (
             "the mount was removed",
-            |f, _| (f.device, f.connection_epoch) = (Device::None, Some(Epoch(6))),
+            |f, _| (f.device.state, f.device.connection_epoch) = (Device::None, Some(Epoch(6))),
             Step::DropConnection,
         ),
     ];
@@ -129,12 +135,12 @@ fn device_is_reused_only_across_consecutive_epochs() {
             ("device skipped an epoch", |_, _| {}, Step::DropConnection),
             (
                 "connection was closed",
-                |f, _| f.connection = false,
+                |f, _| f.device.connection = false,
                 Step::TakeDown { force: true },
             ),
             (
                 "device from the previous epoch",
-                |f, _| (f.used, f.connection_epoch) = (Epoch(6), Some(Epoch(6))),
+                |f, _| (f.used, f.device.connection_epoch) = (Epoch(6), Some(Epoch(6))),
                 spawn,
             ),
         ],
@@ -146,10 +152,10 @@ fn device_is_removed_when_transport_or_access_mode_changes() {
     let now = Instant::now();
     let mut facts = facts(SERVE, 6, 5, now);
     connected(&mut facts, Some(5));
-    facts.loop_read_only = Some(false);
+    facts.device.read_only = Some(false);
     let no_connection: Case = (
         "connection was closed",
-        |f, _| f.connection = false,
+        |f, _| f.device.connection = false,
         Step::TakeDown { force: true },
     );
     let serve: &[Case] = &[
@@ -180,7 +186,7 @@ fn device_is_removed_when_transport_or_access_mode_changes() {
     facts.goal = SERVE;
     let removed: &[Case] = &[(
         "device was removed",
-        |f, _| (f.device, f.connection, f.loop_read_only) = (Device::None, false, None),
+        |f, _| (f.device.state, f.device.connection, f.device.read_only) = (Device::None, false, None),
         Step::Spawn { epoch: Epoch(6) },
     )];
     assert_steps(&facts, now, removed);
@@ -193,7 +199,7 @@ fn device_is_removed_when_transport_or_access_mode_changes() {
         ),
         (
             "no loop device yet",
-            |f, _| (f.device, f.loop_read_only) = (Device::Mounted, None),
+            |f, _| (f.device.state, f.device.read_only) = (Device::Mounted, None),
             Step::Spawn { epoch: Epoch(6) },
         ),
     ];

@@ -109,7 +109,7 @@ fn secondary_is_promoted_in_order_to_stop_gracefully() {
     let now = Instant::now();
     let mut facts = secondary_facts(Goal::Stop(FUSE), now);
     facts.row.as_mut().unwrap().owner = Some("k1".to_owned());
-    (facts.engine, facts.device) = (forwarding_engine(40), Device::Attached);
+    (facts.engine, facts.device.state) = (forwarding_engine(40), Device::Attached);
     assert_eq!(next(&facts, now), Step::Promote { epoch: Epoch(3) });
 }
 
@@ -163,8 +163,8 @@ fn secondary_that_becomes_primary_while_stopping_detaches() {
 fn secondary_device_lives_as_long_as_its_attachment() {
     let now = Instant::now();
     let mut facts = secondary_facts(Goal::Serve(SECONDARY), now);
-    (facts.device, facts.connection) = (Device::Mounted, true);
-    (facts.device_attachment, facts.connection_epoch) = (Some(40), Some(Epoch(0)));
+    (facts.device.state, facts.device.connection) = (Device::Mounted, true);
+    (facts.device.attachment, facts.device.connection_epoch) = (Some(40), Some(Epoch(0)));
     assert_steps(
         &facts,
         now,
@@ -186,7 +186,7 @@ fn secondary_device_lives_as_long_as_its_attachment() {
             ),
             (
                 "device belonged to the primary engine of the previous epoch",
-                |f, _| (f.device_attachment, f.connection_epoch) = (None, Some(Epoch(2))),
+                |f, _| (f.device.attachment, f.device.connection_epoch) = (None, Some(Epoch(2))),
                 Step::DropConnection,
             ),
         ],

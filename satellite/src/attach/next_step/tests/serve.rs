@@ -87,13 +87,13 @@ fn failed_device_lookup_is_retried() {
         ("an engine", |f, _| f.engine = running(3, None), Step::Find),
         (
             "backoff before the retry",
-            |f, now| f.device_not_before = now + LONG_GRACE,
+            |f, now| f.device.not_before = now + LONG_GRACE,
             Step::Wait(Some(now + LONG_GRACE)),
         ),
     ];
     for goal in [SERVE, SERVE_FUSE, Goal::Stop(FUSE)] {
         let mut facts = facts(goal, 3, 2, now);
-        facts.device = Device::Unknown;
+        facts.device.state = Device::Unknown;
         assert_steps(&facts, now, cases);
     }
     let cases: &[Case] = &[
@@ -104,13 +104,13 @@ fn failed_device_lookup_is_retried() {
         ),
         (
             "then the FUSE connection is closed",
-            |f, _| f.connection = true,
+            |f, _| f.device.connection = true,
             Step::DropConnection,
         ),
         ("then the device is looked up", |_, _| {}, Step::Find),
     ];
     let mut cleanup = facts(Goal::Nothing, 3, 3, now);
-    cleanup.device = Device::Unknown;
+    cleanup.device.state = Device::Unknown;
     assert_steps(&cleanup, now, cases);
     let cases: &[Case] = &[
         ("an engine", |f, _| f.engine = running(3, None), Step::Find),
@@ -129,7 +129,11 @@ fn nothing_changes_until_the_desired_state_is_known() {
         &[
             ("no engine", |_, _| {}, Step::Wait(None)),
             ("an engine", |f, _| f.engine = running(1, None), Step::Wait(None)),
-            ("a device", |f, _| f.device = Device::Attached, Step::Wait(None)),
+            (
+                "a device",
+                |f, _| f.device.state = Device::Attached,
+                Step::Wait(None),
+            ),
         ],
     );
 }

@@ -12,7 +12,7 @@ fn stop_removes_device_then_stops_engine_then_detaches() {
         &[
             (
                 "the device is removed first",
-                |f, _| (f.engine, f.device) = (running(3, None), Device::Attached),
+                |f, _| (f.engine, f.device.state) = (running(3, None), Device::Attached),
                 Step::TakeDown { force: false },
             ),
             (
@@ -76,12 +76,12 @@ fn stop_removes_device_then_stops_engine_then_detaches() {
             // Writes that are still in the kernel need an engine to receive them.
             (
                 "engine crashed while its device was attached",
-                |f, _| (f.device, f.connection) = (Device::Attached, true),
+                |f, _| (f.device.state, f.device.connection) = (Device::Attached, true),
                 Step::RequestRestart { expect: Epoch(3) },
             ),
             (
                 "device has no FUSE connection",
-                |f, _| f.device = Device::Attached,
+                |f, _| f.device.state = Device::Attached,
                 Step::TakeDown { force: true },
             ),
         ],
@@ -97,7 +97,10 @@ fn cleanup_stops_engine_then_removes_device_and_state() {
         &[
             (
                 "the engine is stopped first",
-                |f, _| (f.engine, f.device, f.connection) = (running(3, None), Device::Attached, true),
+                |f, _| {
+                    (f.engine, f.device.state, f.device.connection) =
+                        (running(3, None), Device::Attached, true);
+                },
                 Step::StopEngine,
             ),
             (
@@ -107,17 +110,17 @@ fn cleanup_stops_engine_then_removes_device_and_state() {
             ),
             (
                 "then the FUSE connection is closed",
-                |f, _| (f.device, f.connection) = (Device::Attached, true),
+                |f, _| (f.device.state, f.device.connection) = (Device::Attached, true),
                 Step::DropConnection,
             ),
             (
                 "then the device is removed",
-                |f, _| f.device = Device::Attached,
+                |f, _| f.device.state = Device::Attached,
                 Step::TakeDown { force: true },
             ),
             (
                 "device removal is in progress",
-                |f, _| f.device_busy = true,
+                |f, _| f.device.busy = true,
                 Step::Wait(None),
             ),
             ("then the state files are removed", |_, _| {}, Step::Forget),
@@ -135,7 +138,7 @@ fn halt_stops_the_engine_but_keeps_the_attachment() {
         &[
             (
                 "the device is removed first",
-                |f, _| (f.engine, f.device) = (running(3, None), Device::Attached),
+                |f, _| (f.engine, f.device.state) = (running(3, None), Device::Attached),
                 Step::TakeDown { force: false },
             ),
             (
@@ -146,7 +149,7 @@ fn halt_stops_the_engine_but_keeps_the_attachment() {
             ("the attachment is kept", |_, _| {}, Step::Wait(None)),
             (
                 "a device without an engine stays for the next agent",
-                |f, _| f.device = Device::Attached,
+                |f, _| f.device.state = Device::Attached,
                 Step::Wait(None),
             ),
         ],
