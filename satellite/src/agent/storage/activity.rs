@@ -20,6 +20,8 @@ use crate::desired::{DesiredReplica, ReplicaAction};
 
 #[derive(Debug, Default)]
 pub(super) struct Activity {
+    /// The snapshot replicas that other nodes may read have possibly changed.
+    pub(super) readable_changed: bool,
     /// The number of changes so far.
     pub(super) clock: u64,
     /// The active volumes, each with the clock at its last change.
@@ -49,7 +51,7 @@ impl Storage {
         for volume in self.desired.stored_volumes(VolumeId::default()) {
             self.activity.activate(volume);
         }
-        self.readable_changed = true;
+        self.activity.readable_changed = true;
     }
 
     /// Updates everything that is derived from a volume's desired state.
@@ -64,7 +66,7 @@ impl Storage {
                 .map(|(key, _)| key)
         };
         let had_copies = || self.expected.snapshots.range(snapshot_keys(volume));
-        self.readable_changed |= copies().next().is_some() || had_copies().next().is_some();
+        self.activity.readable_changed |= copies().next().is_some() || had_copies().next().is_some();
         if !(replicas().eq(self.expected.replicas.range(replica_keys(volume))) && copies().eq(had_copies())) {
             let expected = Arc::make_mut(&mut self.expected);
             expected

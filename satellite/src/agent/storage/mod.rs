@@ -14,6 +14,7 @@ mod replica_probe;
 mod report;
 mod serving;
 mod snapshot_diff;
+mod specs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,6 @@ use stor_satellite_storage::pool::PoolSpec;
 use stor_satellite_storage::pool::changes::cache::ChangeMapCache;
 use stor_satellite_storage::pool::lvm::command::Lvm;
 use stor_satellite_storage::pool::orphans::Expected;
-use stor_satellite_storage::pool::replica::ReplicaSpec;
 use stor_satellite_storage::pool::store::ReplicaStore;
 use stor_satellite_storage::pool_worker::{PoolReport, PoolWorker, ReleaseError, Search};
 use tokio::sync::mpsc;
@@ -40,6 +40,7 @@ use crate::snapshot_checks::SnapshotChecks;
 use crate::state_dir::Paths;
 use activity::Activity;
 use pool_state::Slot;
+use specs::Specs;
 
 type Key = (VolumeId, ReplicaId);
 
@@ -72,12 +73,7 @@ pub struct Storage {
     server: Option<Server>,
     desired: Desired,
     pools: BTreeMap<String, Slot>,
-    /// The prepared replicas, with the specs that are passed to the replica server.
-    specs: BTreeMap<Key, ReplicaSpec>,
-    /// The replicas whose spec, or its absence, the server has not been given yet.
-    unsent: BTreeSet<Key>,
-    /// The snapshot replicas that other nodes may read have possibly changed.
-    readable_changed: bool,
+    specs: Specs,
     reports: BTreeMap<Key, ReplicaReport>,
     /// Changed reports that wait for the inventory to be written.
     unrecorded: BTreeMap<Key, Option<ReplicaReport>>,
@@ -116,9 +112,7 @@ impl Storage {
             server,
             desired: Desired::default(),
             pools: BTreeMap::new(),
-            specs: BTreeMap::new(),
-            unsent: BTreeSet::new(),
-            readable_changed: false,
+            specs: Specs::default(),
             reports: BTreeMap::new(),
             unrecorded: BTreeMap::new(),
             activity: Activity::default(),
@@ -436,8 +430,6 @@ impl Storage {
                         && !self.awaits_download(*key, wanted) =>
                 {
                     let spec = self.spec(*key, wanted, report);
-                    // An unchanged spec makes the server retry a failed resize and refresh its report.
-                    self.unsent.insert(*key);
                     self.specs.insert(*key, spec);
                 }
                 _ => {}

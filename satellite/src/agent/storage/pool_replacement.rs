@@ -38,9 +38,8 @@ impl Storage {
             .iter()
             .filter(|(_, replica)| replica.pool == pool)
         {
-            if self.specs.remove(key).is_some() {
+            if self.specs.remove(key..=key, |_| true) {
                 self.abandoned.insert(*key);
-                self.unsent.insert(*key);
             }
         }
     }

@@ -21,34 +21,34 @@ impl Storage {
     /// them. Only then does their absence from a later report mean that the files are closed, rather than
     /// about to be created. Returns whether any spec was removed.
     pub(super) fn prune_specs(&mut self) -> bool {
-        let before = self.specs.len();
-        let (replicas, has_server) = (&self.desired.replicas, self.server.is_some());
+        let is_unwanted = |key: &Key| {
+            let wanted = self
+                .desired
+                .replicas
+                .get(key)
+                .is_some_and(|one| one.action != ReplicaAction::Delete);
+            !wanted && (self.server.is_none() || self.reports.contains_key(key))
+        };
+        let mut has_removed = false;
         for volume in self.activity.volumes() {
-            let removed = self.specs.extract_if(replica_keys(volume), |key, _| {
-                let wanted = matches!(replicas.get(key), Some(one) if one.action != ReplicaAction::Delete);
-                !wanted && (!has_server || self.reports.contains_key(key))
-            });
-            self.unsent.extend(removed.map(|(key, _)| key));
+            has_removed |= self.specs.remove(replica_keys(volume), is_unwanted);
         }
-        self.specs.len() < before
+        has_removed
     }
 
     /// Updates the specs of a volume with the snapshots for which the server may create a snapshot replica.
     pub(super) fn update_allowed_snapshots(&mut self, volume: VolumeId) {
-        for (key, spec) in self.specs.range_mut(replica_keys(volume)) {
-            spec.snapshots = snapshots_with_action(&self.desired, *key, SnapshotAction::Create);
-            self.unsent.insert(*key);
-        }
+        self.specs.edit(replica_keys(volume), |key, spec| {
+            spec.snapshots = snapshots_with_action(&self.desired, key, SnapshotAction::Create);
+            true
+        });
     }
 
     /// Puts a pool's write cache id into all its specs at once, so that no replica is reopened with the old one.
     pub(super) fn update_write_cache(&mut self, report: &PoolReport) {
-        for (key, spec) in &mut self.specs {
-            if spec.store == report.store && spec.cache != report.cache {
-                spec.cache = report.cache;
-                self.unsent.insert(*key);
-            }
-        }
+        self.specs.edit(.., |_, spec| {
+            spec.store == report.store && std::mem::replace(&mut spec.cache, report.cache) != report.cache
+        });
     }
 
     pub(super) fn spec(&self, key: Key, wanted: &DesiredReplica, report: &PoolReport) -> ReplicaSpec {
@@ -84,23 +84,18 @@ impl Storage {
 
     /// Passes the changes since the last call to the server.
     pub(super) fn serve(&mut self) {
-        let unsent = std::mem::take(&mut self.unsent);
+        let changes = self.specs.take_changes().collect();
         let Some(server) = &self.server else {
             return;
         };
-        if std::mem::take(&mut self.readable_changed) {
+        if std::mem::take(&mut self.activity.readable_changed) {
             server.set_readable_snapshots(rebuild::readable_snapshots(&self.desired, &self.stores()));
         }
         let unwanted = self
             .active_snapshots()
             .filter(|(_, copy)| copy.action == SnapshotAction::Delete);
         server.abort_snapshots(unwanted.map(|(key, _)| *key).collect());
-        server.update(
-            unsent
-                .into_iter()
-                .map(|key| (key, self.specs.get(&key).cloned()))
-                .collect(),
-        );
+        server.update(changes);
     }
 
     /// Polls the replica server. Returns whether anything changed.
@@ -171,7 +166,7 @@ impl Storage {
 
     /// Closes every replica.
     pub fn close(&mut self) {
-        self.unsent.extend(std::mem::take(&mut self.specs).into_keys());
+        self.specs.remove(.., |_| true);
         self.serve();
     }
 
