@@ -363,6 +363,10 @@ fn group_snapshot_succeeds_or_fails_atomically() -> anyhow::Result<()> {
             })
         })?;
         fs::remove_file(small.join("filler"))?;
+        // Until then, the trash gives way in this pool.
+        wait::until(wait::LONG, "the pool reports its free space", || {
+            Ok(cluster.run(cluster.client().pool("small", "s3"))?.free_bytes > filler_bytes)
+        })?;
         full.detach(CLIENT)?;
         for (volume, writer, medium) in [(one, 0, 0), (other, 1, 1)] {
             writers[writer].wait_for(100)?;
