@@ -6,15 +6,14 @@
 
 use std::time::Duration;
 
+use stor_client::goal::{GoalState, Poller, Unmet};
 use tokio::time::Instant;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 /// Maximum duration of a call. The sidecars are configured with a longer timeout.
 const MAX_CALL_DURATION: Duration = Duration::from_secs(50);
 /// Part of the caller's timeout that is reserved for delivering the response.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
-/// Initial and maximum polling interval.
-const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
 /// Returns the deadline by which the call must respond.
 pub(crate) fn deadline<T>(request: &Request<T>) -> Instant {
@@ -39,36 +38,40 @@ fn timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// Backoff and deadline for a polling loop.
+/// A wait within a call, which ends with a gRPC status.
 #[derive(Debug)]
-pub(crate) struct Poller {
-    deadline: Instant,
+pub(crate) struct Wait {
+    poller: Poller,
     subject: String,
-    interval: Duration,
 }
 
-impl Poller {
-    /// Creates a poller that waits until `deadline`. `subject` names the object in the timeout message.
+impl Wait {
+    /// Starts a wait until `deadline`. `subject` names the object in the timeout message.
     pub(crate) fn new(deadline: Instant, subject: String) -> Self {
-        Self {
-            deadline,
-            subject,
-            interval: POLL_INTERVALS.0,
-        }
+        let poller = Poller::ending_at(deadline);
+        Self { poller, subject }
     }
 
     /// Sleeps until the next poll. At the deadline, returns `ABORTED` with `reason`, which explains why the
     /// operation has not finished.
-    pub(crate) async fn wait(&mut self, reason: &str) -> Result<(), Status> {
-        if Instant::now() + self.interval >= self.deadline {
-            return Err(Status::aborted(format!(
+    pub(crate) async fn pause(&mut self, reason: &str) -> Result<(), Status> {
+        let state = GoalState::<()>::Pending(reason.to_owned(), None);
+        self.step(state, Code::Aborted).await.map(drop)
+    }
+
+    /// Takes the result of one poll, and returns `None` when it is time for the next. A failure has the code `failed`,
+    /// which must be `ABORTED` if it leaves an object behind.
+    pub(crate) async fn step<T>(&mut self, state: GoalState<T>, failed: Code) -> Result<Option<T>, Status> {
+        self.poller.step(state).await.map_err(|unmet| match unmet {
+            Unmet::TimedOut(reason) => Status::aborted(format!(
                 "{}: {reason}; the operation is still in progress, retry later",
                 self.subject
-            )));
-        }
-        tokio::time::sleep(self.interval).await;
-        self.interval = (self.interval * 3 / 2).min(POLL_INTERVALS.1);
-        Ok(())
+            )),
+            Unmet::Failed(fault) if fault.is_cancelled => {
+                Status::aborted(format!("{fault}; retry the request"))
+            }
+            Unmet::Failed(fault) => Status::new(failed, fault.to_string()),
+        })
     }
 }
 

@@ -108,6 +108,46 @@ fn top_level_modules_have_no_dependency_cycle() {
     assert!(edges > 200, "only {edges} dependencies were found");
 }
 
+/// The files of clients that call the API and sleep, but not to wait for an operation of the API.
+const PERIODIC: [&str; 8] = [
+    "cli/base/src/watch.rs",
+    "cli/setup/src/quickstart/cluster/shutdown.rs",
+    "cli/setup/src/quickstart/smoke_test/outage.rs",
+    "cli/setup/src/quickstart/smoke_test/volume_access.rs",
+    "cli/src/commands/controller/fsck.rs",
+    "cli/src/commands/volume/transfer/session.rs",
+    "csi-bridge/src/controller/export/reconcile.rs",
+    "csi-bridge/src/orphans.rs",
+];
+
+#[test]
+fn clients_leave_paths_and_polling_to_the_library() {
+    let folders = ["cli", "csi-bridge", "controller/console", "controller/linstor"];
+    let (mut found, mut periodic) = (Vec::new(), 0);
+    for file in folders
+        .iter()
+        .flat_map(|folder| source_files(&root().join(folder)))
+    {
+        let name = file.strip_prefix(root()).unwrap().to_str().unwrap();
+        if name.contains("tests") {
+            continue;
+        }
+        let code = product_code(&fs::read_to_string(&file).unwrap());
+        if code.contains("Call::new(") || code.contains("\"/api/v1") {
+            found.push(format!("{name} spells a path: add it to libs/api"));
+        }
+        // The driver's node plugin has no access to the API.
+        let calls_api = !name.starts_with("csi-bridge/src/node/")
+            && words(&code).any(|word| ["stor_api", "Context", "Controller"].contains(&word));
+        if PERIODIC.contains(&name) {
+            periodic += 1;
+        } else if calls_api && code.contains("sleep(") {
+            found.push(format!("{name} polls: use a goal and the Poller of libs/client"));
+        }
+    }
+    assert_eq!((found, periodic), (Vec::new(), PERIODIC.len()));
+}
+
 /// nextest accepts a filter that matches nothing, so a renamed test would leave the default tier unnoticed.
 #[test]
 fn tests_named_in_nextest_config_exist() {
@@ -197,9 +237,7 @@ fn module_graph(src: &Path) -> Graph {
 /// The names that a source file imports from the crate root. `depth` is the file's module depth below that
 /// root.
 fn names_from_root(source: &str, depth: usize) -> BTreeSet<String> {
-    let lines = source.lines().take_while(|line| !line.ends_with("mod tests {"));
-    let code: Vec<&str> = lines.map(|line| line.split("//").next().unwrap()).collect();
-    let code = code.join("\n").replace(&"super::".repeat(depth), "crate::");
+    let code = product_code(source).replace(&"super::".repeat(depth), "crate::");
     let mut names = BTreeSet::new();
     for path in code.split("crate::").skip(1) {
         let group = path
@@ -214,6 +252,13 @@ fn names_from_root(source: &str, depth: usize) -> BTreeSet<String> {
         );
     }
     names
+}
+
+/// A source file without its comments and tests.
+fn product_code(source: &str) -> String {
+    let lines = source.lines().take_while(|line| !line.ends_with("mod tests {"));
+    let code: Vec<&str> = lines.map(|line| line.split("//").next().unwrap()).collect();
+    code.join("\n")
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {

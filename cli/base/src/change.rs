@@ -32,12 +32,12 @@ pub struct Change<'a, R> {
 
 impl Context {
     /// Sends a change, or ends a dry run with its plan.
-    pub async fn send<R: Clone>(&self, call: Call<R>) -> Result<R, Failure> {
+    pub async fn send<R>(&self, call: Call<R>) -> Result<R, Failure> {
         self.prepare(call).await?.send().await
     }
 
     /// Like [`Self::send`], for a command that has to ask or to look something up before it sends the change.
-    pub async fn prepare<R: Clone>(&self, call: Call<R>) -> Result<Change<'_, R>, Failure> {
+    pub async fn prepare<R>(&self, call: Call<R>) -> Result<Change<'_, R>, Failure> {
         if self.dry_run {
             self.preview(vec![call.clone().dry_run()]).await?;
         }
@@ -50,7 +50,7 @@ impl Context {
 
     /// Sends changes in order, and returns the last response. Several are checked first, so that a refusal changes
     /// nothing.
-    pub async fn send_all<R: Clone>(&self, calls: Vec<Call<R>>) -> Result<Option<R>, Failure> {
+    pub async fn send_all<R>(&self, calls: Vec<Call<R>>) -> Result<Option<R>, Failure> {
         if let [call] = calls.as_slice() {
             return self.send(call.clone()).await.map(Some);
         }
@@ -150,7 +150,7 @@ fn steps(plan: &Plan) -> String {
     lines.concat()
 }
 
-impl<R: Clone> Change<'_, R> {
+impl<R> Change<'_, R> {
     /// What the change would do now. The request is bound to the first plan, from which any question is made.
     pub async fn plan(&self) -> Result<Plan, Failure> {
         let plan = self.context.client.send(self.call.clone().dry_run()).await?;

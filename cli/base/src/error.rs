@@ -4,6 +4,7 @@ use stor_api::client::{Error, SetupError, Tried};
 use stor_api::objects::PlacementVerdict;
 use stor_api::problem::Problem;
 use stor_backup::ErrorKind;
+use stor_client::goal::Fault;
 
 use crate::duration::seconds;
 
@@ -151,6 +152,19 @@ impl From<Error> for Failure {
             other => Self::new(exit, other.to_string())
                 .help("compare `storctl --version` with the controller version shown by `storctl status`"),
         }
+    }
+}
+
+impl From<Fault> for Failure {
+    fn from(fault: Fault) -> Self {
+        let exit = if fault.is_cancelled {
+            Exit::Conflict
+        } else {
+            Exit::Failed
+        };
+        Self::new(exit, fault.title)
+            .detail(fault.detail)
+            .help(fault.remedy)
     }
 }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stor_api::{name, size};
+use stor_api::size;
+pub use stor_client::settings::{overprovision, tag};
 pub use stor_input::name::*;
 use stor_input::{InvalidValue, duration, property};
 
@@ -79,23 +80,6 @@ pub fn escaped_properties(lists: Vec<PropertyList>) -> Result<BTreeMap<String, S
 /// The change that a pair of flags such as `--freeze` and `--no-freeze` requests.
 pub fn toggle(on: bool, off: bool) -> Option<bool> {
     (on || off).then_some(on)
-}
-
-/// A tag, trimmed.
-pub fn tag(text: &str) -> Result<String, String> {
-    let tag = text.trim().to_owned();
-    name::check_tags(std::slice::from_ref(&tag)).map_err(|e| e.to_string())?;
-    Ok(tag)
-}
-
-/// Parses an overprovisioning factor: the maximum ratio of provisioned size to pool capacity.
-pub fn overprovision(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(factor) if (1.0..=1000.0).contains(&factor) => Ok(factor),
-        _ => Err(format!(
-            "invalid factor {text:?}; expected a number between 1 and 1000"
-        )),
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Tests of command-line parsing.
 
-use stor_input::settings::{Kind, Rule};
+use stor_client::settings::{Kind, Rule};
 
 use super::*;
 

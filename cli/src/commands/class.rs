@@ -1,15 +1,11 @@
 //! The `storctl class` commands.
 
-mod set;
-
 use clap::Subcommand;
 use stor_api::calls;
-use stor_api::name::TransportKind;
-use stor_api::objects::{
-    Checksums, Class, ClassSpec, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SECTOR_SIZE, DEFAULT_SILENCE_TIMEOUT_MS,
-    Locality,
-};
+use stor_api::objects::{Class, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SECTOR_SIZE, DEFAULT_SILENCE_TIMEOUT_MS};
+use stor_client::settings::{Kind, Values};
 
+use super::settings::{ChangedSettings, NewSettings, Object};
 use crate::ceiling::limits;
 use crate::commands::completion;
 use crate::context::Context;
@@ -19,6 +15,10 @@ use crate::output::Done;
 use crate::output::table::{Column, Fields, Table};
 use crate::parse;
 
+impl Object for Class {
+    const KIND: Kind = Kind::Class;
+}
+
 /// Subcommands of `storctl class`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClassVerb {
@@ -27,48 +27,8 @@ pub(crate) enum ClassVerb {
         /// Class name
         #[arg(value_parser = parse::class_name)]
         name: String,
-        /// Number of replicas for each volume [default: 3, or 2 unless three storage nodes can hold them]
-        #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
-        replicas: Option<u8>,
-        /// Pool to allocate replicas from [default: any]
-        #[arg(long, add = completion::pools(), value_parser = parse::existing)]
-        pool: Option<String>,
-        /// Tag that the pool must have; repeatable
-        #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
-        tag: Vec<String>,
-        /// How nodes access the volumes: ublk, nbd or fuse (block device), or socket (NBD on a unix socket)
-        /// [default: the best available on the node]
-        #[arg(long, value_parser = TransportKind::NAMES)]
-        transport: Option<String>,
-        /// Node property, such as zone, that must differ between replicas
-        #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
-        spread: Option<String>,
-        /// Node property that must be the same for all replicas
-        #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
-        together: Option<String>,
-        /// Days between automatic scrubs; 0 disables them [default: the cluster setting]
-        #[arg(long, value_name = "DAYS", value_parser = stor_input::duration::days::<u16>)]
-        scrub_days: Option<u16>,
-        /// Logical sector size of the volumes: 512 or 4096 [default: 4096]
-        #[arg(long, value_name = "BYTES", value_parser = stor_api::size::parse_sector)]
-        sector_size: Option<u32>,
-        /// Whether the volumes have checksums [default: on]
-        #[arg(long, value_name = "on|off")]
-        checksums: Option<Checksums>,
-        /// Whether a replica moves to the node that uses the volume [default: off]
-        #[arg(long, value_name = "best-effort|off")]
-        locality: Option<Locality>,
-        /// Eject a replica that responds to nothing for this long: 500ms to 30s [default: 1.5s]
-        #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
-        silence_timeout: Option<u32>,
-        /// Eject a replica that makes no progress for this long: 6s to 2m, and at least twice the silence timeout
-        /// [default: 10s]
-        #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::milliseconds)]
-        request_timeout: Option<u32>,
-        /// Keep deleted volumes and their snapshots in the trash for this time, such as 7d; 0 deletes them at
-        /// once [default: 7d, while their pools have room]
-        #[arg(long, value_name = "DURATION", value_parser = stor_input::duration::keep_deleted)]
-        keep_deleted: Option<u64>,
+        #[command(flatten)]
+        settings: NewSettings<Class>,
         #[command(flatten)]
         if_exists: IfExists,
     },
@@ -81,7 +41,13 @@ pub(crate) enum ClassVerb {
         name: String,
     },
     /// Change the given settings of a class; existing volumes keep their placement
-    Set(set::SetArgs),
+    Set {
+        /// Class name
+        #[arg(add = completion::classes(), value_parser = parse::existing)]
+        name: String,
+        #[command(flatten)]
+        settings: ChangedSettings<Class>,
+    },
     /// Delete a class; its volumes keep their placement
     Delete {
         /// Class names
@@ -95,41 +61,12 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
     match verb {
         ClassVerb::Create {
             name,
-            replicas,
-            pool,
-            tag,
-            transport,
-            spread,
-            together,
-            scrub_days,
-            sector_size,
-            checksums,
-            locality,
-            silence_timeout,
-            request_timeout,
-            keep_deleted,
+            settings,
             if_exists,
         } => {
             let lookup = context.client.class(&name).await;
             let existing = if_exists.check_lookup(&format!("class {name}"), lookup, |_| None)?;
-            let replicas = replicas.unwrap_or(0);
-            let spec = ClassSpec {
-                name,
-                replicas,
-                pool,
-                tags: tag,
-                transport,
-                spread,
-                together,
-                scrub_days,
-                sector_size,
-                silence_timeout_ms: silence_timeout,
-                request_timeout_ms: request_timeout,
-                locality,
-                checksums,
-                keep_deleted_seconds: keep_deleted,
-            };
-            let class = context.send(calls::create_class(&spec)).await?;
+            let class: Class = settings.send(context, &name, None).await?;
             context.out.created(existing, &class, |class| {
                 format!("class {} created\n", class.spec.name)
             })
@@ -139,7 +76,13 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             "no classes found; create one with `storctl class create NAME`",
             table,
         ),
-        ClassVerb::Set(args) => set::set(context, args).await,
+        ClassVerb::Set { name, settings } => {
+            let before = ChangedSettings::<Class>::current(context, &name).await?;
+            let class: Class = settings.send(context, &name, Some(&before)).await?;
+            let is_same = Values::of(Kind::Class, &serde_json::json!(class)) == before;
+            let result = if is_same { "unchanged" } else { "updated" };
+            context.out.object(&class, |_| format!("class {name} {result}\n"))
+        }
         ClassVerb::Describe { name } => context.out.object(&context.client.class(&name).await?, describe),
         ClassVerb::Delete { names } => {
             context

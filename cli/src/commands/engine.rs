@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Cell, Column, Table, Tone};
 use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Number of characters of a build ID that a table shows.
 const BUILD_WIDTH: usize = 12;
@@ -158,8 +158,8 @@ async fn follow(
             return Err(Failure::new(Exit::Conflict, title).help("see `storctl event list`"));
         }
         Ok(match rollout.progress() {
-            Some(progress) => PollResult::Pending(progress, None),
-            None => PollResult::Done(rollout),
+            Some(progress) => GoalState::Pending(progress, None),
+            None => GoalState::Done(rollout),
         })
     })
     .await

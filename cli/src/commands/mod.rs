@@ -19,6 +19,7 @@ pub(super) mod rebalance;
 pub(super) mod remote;
 pub(super) mod replica;
 pub(super) mod schedule;
+mod settings;
 pub(super) mod snapshot;
 pub(super) mod status;
 pub(super) mod support_bundle;

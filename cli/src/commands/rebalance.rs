@@ -6,7 +6,7 @@ use stor_api::maintenance::{Rebalance, RebalanceSpec};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Arguments of `rebalance`.
 #[derive(Debug, Args)]
@@ -33,9 +33,9 @@ pub(crate) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), Fa
         state = wait::until(context, "rebalance", || async {
             let state = context.client.rebalance().await?;
             Ok(if state.running {
-                PollResult::Pending(progress(&state), None)
+                GoalState::Pending(progress(&state), None)
             } else {
-                PollResult::Done(state)
+                GoalState::Done(state)
             })
         })
         .await?;

@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::Done;
 use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Subcommands of `storctl replica`.
 #[derive(Debug, Subcommand)]
@@ -254,7 +254,7 @@ async fn poll_new_replica(
     name: &str,
     new: u32,
     old: Option<u32>,
-) -> Result<PollResult<Volume>, Failure> {
+) -> Result<GoalState<Volume>, Failure> {
     let volume = client.volume(name).await?;
     let Some(replica) = volume.replicas.iter().find(|replica| replica.id == new) else {
         return Err(Failure::new(
@@ -264,7 +264,7 @@ async fn poll_new_replica(
     };
     let old_removed = old.is_none_or(|old| volume.replicas.iter().all(|replica| replica.id != old));
     if replica.in_sync && old_removed {
-        return Ok(PollResult::Done(volume));
+        return Ok(GoalState::Done(volume));
     }
     let (status, percent) = replica_progress(replica);
     let status = if replica.in_sync {
@@ -272,7 +272,7 @@ async fn poll_new_replica(
     } else {
         status
     };
-    Ok(PollResult::Pending(status, percent))
+    Ok(GoalState::Pending(status, percent))
 }
 
 /// Returns the progress message and percentage for a replica that is not in sync yet.
@@ -312,10 +312,10 @@ async fn remove(
                 let volume = context.client.volume(name).await?;
                 let is_replaced = volume.replicas.iter().any(|new| new.replaces == Some(old.id));
                 match volume.replicas.iter().find(|replica| replica.id == old.id) {
-                    None => Ok(PollResult::Done(volume)),
+                    None => Ok(GoalState::Done(volume)),
                     Some(replica) if replica.leaving || is_replaced => {
                         let status = format!("the replica on {} is pending removal", old.node);
-                        Ok(PollResult::Pending(status, None))
+                        Ok(GoalState::Pending(status, None))
                     }
                     Some(_) => Err(Failure::failed(format!(
                         "the replica on {} was kept, because another replica has failed or was removed",

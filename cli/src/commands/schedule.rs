@@ -5,8 +5,10 @@ mod set;
 
 use clap::{ArgGroup, Args, Subcommand};
 use stor_api::calls;
-use stor_api::objects::{Schedule, ScheduleSpec, ScheduleState};
+use stor_api::objects::{Schedule, ScheduleState};
+use stor_client::settings::Kind;
 
+use super::settings::{NewSettings, Object};
 use crate::commands::completion;
 use crate::context::Context;
 use crate::duration::short_time;
@@ -15,6 +17,13 @@ use crate::existing::IfExists;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::{Done, width};
 use crate::parse;
+
+/// The settings that say what a schedule keeps.
+const RETENTION: [&str; 4] = ["keep", "keep_daily", "keep_weekly", "keep_monthly"];
+
+impl Object for Schedule {
+    const KIND: Kind = Kind::Schedule;
+}
 
 /// Subcommands of `storctl schedule`.
 #[derive(Debug, Subcommand)]
@@ -55,56 +64,18 @@ pub(crate) struct Names {
 
 /// Arguments of `storctl schedule create`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("target").required(true), group = ArgGroup::new("retention").required(true).multiple(true))]
+#[command(
+    group = ArgGroup::new("target").args(["volume", "class", "selector", "catalogue"]).required(true),
+    group = ArgGroup::new("retention").args(RETENTION).required(true).multiple(true),
+    group = ArgGroup::new("of_backups").args(["verify_every", "full_every"]).multiple(true).requires("remote"),
+    mut_arg("selector", |arg| arg.short('l')),
+    mut_arg("catalogue", |arg| arg.requires("remote").conflicts_with_all(["freeze", "group", "of_backups"])),
+)]
 pub(crate) struct CreateArgs {
     /// Schedule name; the snapshots are named NAME-YYYYMMDD-HHMM
     name: String,
-    /// When to run: minute, hour, day of the month, month and weekday
-    #[arg(long, value_name = "EXPRESSION")]
-    cron: String,
-    /// Time zone of the expression, such as Europe/Vienna [default: UTC]
-    #[arg(long, value_name = "ZONE")]
-    time_zone: Option<String>,
-    /// Take snapshots of this volume
-    #[arg(long, group = "target", add = completion::volumes(), value_parser = parse::existing)]
-    volume: Option<String>,
-    /// Take snapshots of the volumes of this class
-    #[arg(long, group = "target", add = completion::classes(), value_parser = parse::existing)]
-    class: Option<String>,
-    /// Take snapshots of the volumes with this property; repeatable, and all must match
-    #[arg(short = 'l', long, group = "target", value_name = "KEY=VALUE", value_parser = parse::property)]
-    selector: Vec<parse::PropertyList>,
-    /// Back up the catalogue instead of volumes; the remote must have a passphrase
-    #[arg(long, group = "target", requires = "remote")]
-    catalogue: bool,
-    /// Back each snapshot up to this remote; the --keep options then count backups, and only the snapshot of the
-    /// latest backup is kept
-    #[arg(long, add = completion::remotes(), value_parser = parse::existing)]
-    remote: Option<String>,
-    /// Freeze the mounted file system of each volume for its snapshot
-    #[arg(long, conflicts_with = "catalogue")]
-    freeze: bool,
-    /// Take the snapshots of all volumes at one instant
-    #[arg(long, conflicts_with = "catalogue")]
-    group: bool,
-    /// Verify the backups of every Nth run; 0 for never [default: about once a month]
-    #[arg(long, value_name = "N", requires = "remote", conflicts_with = "catalogue")]
-    verify_every: Option<u16>,
-    /// Read and upload all data in every Nth run
-    #[arg(long, value_name = "N", requires = "remote", conflicts_with = "catalogue")]
-    full_every: Option<u16>,
-    /// Keep the newest N snapshots of each volume
-    #[arg(long, group = "retention", value_name = "N")]
-    keep: Option<u16>,
-    /// Keep the newest snapshot of each of the last N days
-    #[arg(long, group = "retention", value_name = "N")]
-    keep_daily: Option<u16>,
-    /// Keep the newest snapshot of each of the last N weeks
-    #[arg(long, group = "retention", value_name = "N")]
-    keep_weekly: Option<u16>,
-    /// Keep the newest snapshot of each of the last N months
-    #[arg(long, group = "retention", value_name = "N")]
-    keep_monthly: Option<u16>,
+    #[command(flatten)]
+    settings: NewSettings<Schedule>,
     #[command(flatten)]
     if_exists: IfExists,
 }
@@ -137,28 +108,12 @@ pub(crate) async fn run(context: &Context, verb: ScheduleVerb) -> Result<(), Fai
 }
 
 async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
-    let mut spec = ScheduleSpec::new(args.name, args.cron);
-    spec.volume = args.volume;
-    spec.class = args.class;
-    spec.selector = parse::escaped_properties(args.selector)?;
-    spec.catalogue = args.catalogue;
-    spec.remote = args.remote;
-    spec.freeze = args.freeze;
-    spec.time_zone = args.time_zone;
-    spec.group = args.group;
-    spec.verify_every = args.verify_every;
-    spec.full_every = args.full_every.unwrap_or(0);
-    spec.keep = args.keep.unwrap_or(0);
-    spec.keep_daily = args.keep_daily.unwrap_or(0);
-    spec.keep_weekly = args.keep_weekly.unwrap_or(0);
-    spec.keep_monthly = args.keep_monthly.unwrap_or(0);
-    let lookup = context.client.schedule(&spec.name).await;
+    let name = &args.name;
+    let lookup = context.client.schedule(name).await;
     let existing = args
         .if_exists
-        .check_lookup(&format!("schedule {}", spec.name), lookup, |one| {
-            Some(&one.created)
-        })?;
-    let schedule = context.send(calls::create_schedule(&spec)).await?;
+        .check_lookup(&format!("schedule {name}"), lookup, |one| Some(&one.created))?;
+    let schedule: Schedule = args.settings.send(context, name, None).await?;
     context.out.created(existing, &schedule, |schedule| {
         format!(
             "schedule {} created; next run at {}\n",

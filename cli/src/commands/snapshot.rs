@@ -7,6 +7,7 @@ use stor_api::objects::{
     Volume, VolumeState,
 };
 use stor_api::{calls, size};
+use stor_client::snapshot::{creation_progress, percent};
 
 use crate::commands::{completion, volume};
 use crate::context::Context;
@@ -17,9 +18,7 @@ use crate::output::table::{Column, Fields, Table};
 use crate::output::{Done, width};
 use crate::parse;
 use crate::snapshot_name::{self, Name};
-use crate::wait::snapshot::{
-    creation_progress, percent, wait_until_deleted, wait_until_ready, warn_of_copying,
-};
+use crate::wait::snapshot::{wait_until_deleted, wait_until_ready, warn_of_copying};
 use crate::wait::volume::wait_until_created;
 
 /// Subcommands of `storctl snapshot`.
@@ -53,11 +52,8 @@ pub(crate) enum SnapshotVerb {
         /// Name of the new volume
         #[arg(value_parser = parse::volume_name)]
         name: String,
-        /// Class of the new volume [default: that of the source, without its schedules]
-        #[arg(long, add = completion::classes(), value_parser = parse::existing)]
-        class: Option<String>,
         #[command(flatten)]
-        if_exists: IfExists,
+        copy: volume::CopyArgs,
     },
     /// Show the details of a snapshot, including its replicas and their space usage
     Describe {
@@ -91,12 +87,9 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
             freeze,
             if_exists,
         } => create(context, &snapshots, freeze, if_exists.of_copy()).await,
-        SnapshotVerb::Restore {
-            snapshot,
-            name,
-            class,
-            if_exists,
-        } => volume::restore_snapshot(context, snapshot, name, class, if_exists).await,
+        SnapshotVerb::Restore { snapshot, name, copy } => {
+            volume::restore_snapshot(context, snapshot, name, copy).await
+        }
         SnapshotVerb::List { volume, of } => {
             let volume = volume.or(of);
             let empty_message = match &volume {
@@ -238,7 +231,7 @@ async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
     };
     // An overwritten content has the size of its time at first.
     let volume = match volume.growing_to_bytes.filter(|_| !context.no_wait) {
-        Some(bytes) => volume::resize::wait_for_size(context, &volume.name, bytes).await?,
+        Some(bytes) => crate::wait::volume::wait_until_resized(context, &volume.name, bytes).await?,
         None => volume,
     };
     if let Some(content) = volume

@@ -3,20 +3,27 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use serde_json::Value;
 use stor_api::client::Filter;
-use stor_api::objects::{Tenant, TenantChange, TenantSpec, TokenRole, TokenSpec};
+use stor_api::objects::{Tenant, TokenRole, TokenSpec};
 use stor_api::{calls, size};
+use stor_client::settings::Kind;
 
-use crate::ceiling::{CeilingArgs, limits};
+use super::settings::{ChangedSettings, NewSettings, Object};
+use crate::ceiling::limits;
 use crate::commands::{completion, token};
 use crate::context::Context;
 use crate::error::Failure;
-use crate::existing::{Existing, IfExists};
+use crate::existing::IfExists;
 use crate::output::table::{Column, Fields, Table};
 use crate::output::{Done, Format};
 use crate::parse;
 
 mod kubernetes;
+
+impl Object for Tenant {
+    const KIND: Kind = Kind::Tenant;
+}
 
 /// Subcommands of `storctl tenant`.
 #[derive(Debug, Subcommand)]
@@ -26,19 +33,8 @@ pub(crate) enum TenantVerb {
         /// Tenant name
         #[arg(value_parser = parse::tenant_name)]
         name: String,
-        /// Pool that the tenant's volumes may use; repeatable [default: all]
-        #[arg(long, add = completion::pools(), value_parser = parse::existing)]
-        pool: Vec<String>,
-        /// Quota for the total size of the tenant's volumes, such as 10Ti; replicas are not counted
-        /// separately
-        #[arg(long, value_name = "SIZE", value_parser = limit)]
-        quota: Option<u64>,
-        /// Maximum number of volumes
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-        volumes: Option<u64>,
-        /// Maximum number of snapshots; each can grow to use as much space as its volume
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-        snapshots: Option<u64>,
+        #[command(flatten)]
+        settings: NewSettings<Tenant>,
         /// Also create the tenant's tokens, and print the Helm values that connect a Kubernetes cluster
         #[arg(long)]
         kubernetes: bool,
@@ -66,28 +62,12 @@ pub(crate) enum TenantVerb {
         name: String,
     },
     /// Change the quotas, allowed pools or I/O ceiling of a tenant; only the ceiling affects existing volumes
-    #[command(group = clap::ArgGroup::new("change").args(["pool", "all_pools", "quota", "volumes", "snapshots"]).required(true).multiple(true))]
     Set {
         /// Tenant name
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
-        /// Pool that new volumes may use; replaces the current list; repeatable
-        #[arg(long, add = completion::pools(), value_parser = parse::existing)]
-        pool: Vec<String>,
-        /// Allow new volumes in any pool
-        #[arg(long, conflicts_with = "pool")]
-        all_pools: bool,
-        /// Quota for the total size of the tenant's volumes; 0 means no limit
-        #[arg(long, value_name = "SIZE", value_parser = limit)]
-        quota: Option<u64>,
-        /// Maximum number of volumes; 0 means no limit
-        #[arg(long, value_name = "N")]
-        volumes: Option<u64>,
-        /// Maximum number of snapshots; 0 means no limit
-        #[arg(long, value_name = "N")]
-        snapshots: Option<u64>,
         #[command(flatten)]
-        ceiling: CeilingArgs,
+        settings: ChangedSettings<Tenant>,
     },
     /// Delete a tenant that has no volumes, snapshots or nodes, and revoke its tokens
     Delete {
@@ -121,24 +101,13 @@ pub(crate) enum TenantVerb {
     },
 }
 
-/// Parses a quota in bytes. `0` means no limit.
-fn limit(text: &str) -> Result<u64, String> {
-    if text == "0" {
-        return Ok(0);
-    }
-    size::parse(text).map_err(|error| error.to_string())
-}
-
 /// Runs a `storctl tenant` subcommand.
 pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
         TenantVerb::Create {
             name,
-            pool,
-            quota,
-            volumes,
-            snapshots,
+            settings,
             kubernetes,
             secret_file,
             if_exists,
@@ -146,19 +115,18 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
             let lookup = client.tenant(&name).await;
             let existing =
                 if_exists.check_lookup(&format!("tenant {name}"), lookup, |one| Some(&one.created))?;
-            let spec = TenantSpec {
-                name,
-                pools: pool,
-                quota_bytes: quota.filter(|quota| *quota > 0),
-                quota_volumes: volumes,
-                quota_snapshots: snapshots,
-            };
-            note_missing_pools(context, &spec.pools).await;
+            note_missing_pools(context, settings.get("pools")).await;
             if kubernetes {
-                return kubernetes::print_values(context, &spec.name, Some(&spec), secret_file.as_deref())
-                    .await;
+                let creation = settings.calls(&name, None).pop();
+                return kubernetes::print_values(context, &name, creation, secret_file.as_deref()).await;
             }
-            create(context, &spec, existing).await
+            let tenant: Tenant = settings.send(context, &name, None).await?;
+            context.out.created(existing, &tenant, |_| {
+                format!(
+                    "tenant {name} created; next, create an API token (`storctl tenant token {name}`) and \
+                     a join token for its nodes (`storctl tenant join-token {name}`)\n"
+                )
+            })
         }
         TenantVerb::HelmValues { name, secret_file } => {
             kubernetes::print_values(context, &name, None, secret_file.as_deref()).await
@@ -167,22 +135,13 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
             .out
             .list(client.tenants().await?, "no tenants found", table),
         TenantVerb::Describe { name } => describe(context, &name).await,
-        TenantVerb::Set {
-            name,
-            pool,
-            all_pools,
-            quota,
-            volumes,
-            snapshots,
-            ceiling,
-        } => {
-            let change = TenantChange {
-                pools: (all_pools || !pool.is_empty()).then_some(pool),
-                quota_bytes: quota,
-                quota_volumes: volumes,
-                quota_snapshots: snapshots,
-            };
-            set(context, &name, &change, ceiling).await
+        TenantVerb::Set { name, settings } => {
+            let before = ChangedSettings::<Tenant>::current(context, &name).await?;
+            note_missing_pools(context, settings.get("pools")).await;
+            let tenant: Tenant = settings.send(context, &name, Some(&before)).await?;
+            context
+                .out
+                .object(&tenant, |_| format!("tenant {name} updated\n"))
         }
         TenantVerb::Delete { names } => {
             context
@@ -210,45 +169,14 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
     }
 }
 
-async fn create(context: &Context, spec: &TenantSpec, existing: Option<Existing>) -> Result<(), Failure> {
-    let tenant = context.send(calls::create_tenant(spec)).await?;
-    context.out.created(existing, &tenant, |tenant| {
-        let name = &tenant.name;
-        format!(
-            "tenant {name} created; next, create an API token (`storctl tenant token {name}`) and \
-             a join token for its nodes (`storctl tenant join-token {name}`)\n"
-        )
-    })
-}
-
-async fn set(
-    context: &Context,
-    name: &str,
-    change: &TenantChange,
-    ceiling: CeilingArgs,
-) -> Result<(), Failure> {
-    let ceiling = ceiling.applied_to(context.client.tenant(name).await?.ceiling);
-    note_missing_pools(context, change.pools.as_deref().unwrap_or_default()).await;
-    let mut requests = Vec::new();
-    if *change != TenantChange::default() {
-        requests.push(calls::change_tenant(name, change));
-    }
-    requests.extend(ceiling.map(|ceiling| calls::set_tenant_ceiling(name, &ceiling)));
-    let Some(tenant) = context.send_all(requests).await? else {
-        return Ok(());
-    };
-    context
-        .out
-        .object(&tenant, |_| format!("tenant {name} updated\n"))
-}
-
 /// A pool may be created after its tenant, so an unknown name is not an error.
-async fn note_missing_pools(context: &Context, names: &[String]) {
-    if !names.is_empty()
+async fn note_missing_pools(context: &Context, names: Option<&Value>) {
+    if let Some(Value::Array(names)) = names
         && let Ok(pools) = context.client.pools().await
     {
         for name in names
             .iter()
+            .filter_map(Value::as_str)
             .filter(|name| pools.iter().all(|pool| pool.name != **name))
         {
             context.out.remark(&format!(

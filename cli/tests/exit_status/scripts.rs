@@ -157,7 +157,7 @@ fn a_ceiling_keeps_the_other_rate_and_its_refusal_changes_nothing() {
     );
     assert_eq!(
         *controller.body.lock().unwrap(),
-        r#"{"iops":500,"bytes_per_second":1000000}"#
+        r#"{"bytes_per_second":1000000,"iops":500}"#
     );
 
     let plan = ok(&json!({"steps": [], "placement": []}));

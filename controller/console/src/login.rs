@@ -10,6 +10,7 @@ use serde_json::json;
 use stor_api::calls;
 use stor_api::objects::{Login, LoginMethods, LoginRequest};
 use stor_api::problem::Problem;
+use stor_api::reads;
 use stor_pki::AccessToken;
 
 use crate::api::{self, Api};
@@ -191,7 +192,10 @@ fn destination(next: &str) -> &str {
 }
 
 async fn page(console: &Console, parts: &Parts, next: &str, failure: Option<&Problem>) -> Response {
-    let methods: LoginMethods = client(console, parts, "").get("/login").await.unwrap_or_default();
+    let methods: LoginMethods = client(console, parts, "")
+        .send(reads::login_methods())
+        .await
+        .unwrap_or_default();
     let status = failure.map_or(StatusCode::OK, layout::status_of);
     let content = html! {
         form.card.login method="post" action="/ui/login" {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use stor_api::kubernetes;
 use stor_api::objects::{ReplicaState, ScrubState, Volume, VolumeState};
+use stor_api::reads::{self, Filter};
 use stor_host::lock;
 
 use crate::api::{self, Api};
@@ -141,7 +142,7 @@ impl Slot {
     async fn load(&self, api: &Api) -> api::Result<Arc<[Summary]>> {
         let started = Instant::now();
         let volumes = api
-            .list_as::<Volume, Summary>("/volumes")
+            .list_first::<_, Summary>(reads::volumes(&Filter::default()), usize::MAX)
             .await
             .map(Arc::<[Summary]>::from);
         let loaded = volumes.as_ref().ok().map(|volumes| Loaded {

@@ -6,17 +6,18 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stor_api::calls::{self, Call};
-use stor_api::objects::{Annotation, Identity};
+use stor_api::objects::Annotation;
 use stor_api::problem::Problem;
+use stor_api::reads;
+use stor_client::goal::{GoalState, Poller, Unmet};
 use stor_rest::in_process::{self as native, Api};
-use tokio::time::Instant;
 
 use crate::reply::{Code, Error, Result};
 
 /// Maximum attempts to change something that others change at the same time.
 pub(crate) const MAX_ATTEMPTS: usize = 32;
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a change of a record is repeated while others change it.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What LINSTOR knows about an object and Stor has no field for. It is the value of the object's annotation.
 ///
@@ -54,14 +55,31 @@ pub(crate) struct Client {
 impl Client {
     /// Verifies the caller, before anything else is done for it.
     pub(crate) async fn authenticate(api: Api) -> Result<Self> {
-        api.get::<Identity>("/own-token").await?;
+        api.send(reads::identity()).await?;
         Ok(Self { api })
     }
 
-    pub(crate) async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
-        match self.api.get(path).await {
+    pub(crate) async fn find<T>(&self, read: Call<T>) -> Result<Option<T>> {
+        match self.api.send(read).await {
             Err(problem) if is_not_found(&problem) => Ok(None),
             result => Ok(Some(result?)),
+        }
+    }
+
+    /// Waits until the object of `read` reaches a goal. LINSTOR replies when an operation has finished; the native API
+    /// earlier.
+    pub(crate) async fn wait_for<R, T>(
+        &self,
+        timeout: Duration,
+        read: Call<R>,
+        goal: impl Fn(Option<R>) -> GoalState<T>,
+    ) -> Result<std::result::Result<T, Unmet>> {
+        let mut poller = Poller::new(timeout);
+        loop {
+            let state = goal(self.find(read.clone()).await?);
+            if let Some(result) = poller.step(state).await.transpose() {
+                return Ok(result);
+            }
         }
     }
 
@@ -75,7 +93,7 @@ impl Client {
 
     /// Reads all records of a kind, by name.
     pub(crate) async fn records<T: Record>(&self) -> Result<BTreeMap<String, T>> {
-        let annotations: Vec<Annotation> = self.api.list(&format!("/annotations/{}", T::KIND)).await?;
+        let annotations = self.api.list(reads::annotations(T::KIND)).await?;
         let entry = |annotation: Annotation| (annotation.name.clone(), Stored::from(annotation).record);
         Ok(annotations.into_iter().map(entry).collect())
     }
@@ -85,7 +103,7 @@ impl Client {
     }
 
     async fn stored<T: Record>(&self, name: &str) -> Result<Option<Stored<T>>> {
-        let annotation: Option<Annotation> = self.find(&format!("/annotations/{}/{name}", T::KIND)).await?;
+        let annotation = self.find(reads::annotation(T::KIND, name)).await?;
         Ok(annotation.map(Stored::from))
     }
 
@@ -104,7 +122,7 @@ impl Client {
         change: impl Fn(&mut T) -> Result<()>,
     ) -> Result<T> {
         let mut has_existed = false;
-        let mut poll = Poll::new(MAX_POLL_INTERVAL * 20);
+        let mut poller = Poller::new(UPDATE_TIMEOUT);
         loop {
             let stored = self.stored::<T>(name).await?;
             if has_existed && stored.is_none() {
@@ -121,7 +139,7 @@ impl Client {
                 return Ok(new);
             }
             match self.write(name, &new, revision).await {
-                Err(problem) if problem.code() == "changed" && poll.wait().await => {}
+                Err(problem) if problem.code() == "changed" && poller.pause().await => {}
                 result => return Ok(result.map(|()| new)?),
             }
         }
@@ -152,40 +170,19 @@ fn is_not_found(problem: &Problem) -> bool {
     problem.code() == "not-found"
 }
 
-/// The pace and the deadline of a wait. LINSTOR replies when an operation has finished; the native API earlier.
-pub(crate) struct Poll {
-    start: Instant,
-    timeout: Duration,
+/// The error for a wait that has ended without its goal. `what` names the operation.
+pub(crate) fn unmet(what: &str, unmet: Unmet) -> Error {
+    match unmet {
+        Unmet::TimedOut(status) => Error::new(Code::Busy, format!("{what} did not finish in time"))
+            .because(status)
+            .remedy("it continues in the background; `storctl status` shows what it waits for"),
+        Unmet::Failed(fault) => Error::new(Code::Failed, fault.title)
+            .because(fault.detail)
+            .remedy(fault.remedy),
+    }
 }
 
-impl Poll {
-    pub(crate) fn new(timeout: Duration) -> Self {
-        let start = Instant::now();
-        Self { start, timeout }
-    }
-
-    pub(crate) fn elapsed(&self) -> Duration {
-        self.start.elapsed()
-    }
-
-    /// Sleeps until the next check. Returns false if the deadline has passed.
-    pub(crate) async fn wait(&mut self) -> bool {
-        let elapsed = self.elapsed();
-        if elapsed >= self.timeout {
-            return false;
-        }
-        tokio::time::sleep((elapsed / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
-        true
-    }
-
-    /// Like [`Self::wait`], but fails at the deadline. `reason` is the current obstacle, if one is known.
-    pub(crate) async fn wait_for(&mut self, what: &str, reason: &str) -> Result<()> {
-        if self.wait().await {
-            return Ok(());
-        }
-        let message = format!("{what} did not finish within {} s", self.timeout.as_secs());
-        Err(Error::new(Code::Busy, message)
-            .because(reason)
-            .remedy("it continues in the background; `storctl status` shows what it waits for"))
-    }
+/// Takes the result of one poll, and returns `None` when it is time for the next.
+pub(crate) async fn step<T>(poller: &mut Poller, what: &str, state: GoalState<T>) -> Result<Option<T>> {
+    poller.step(state).await.map_err(|cause| unmet(what, cause))
 }

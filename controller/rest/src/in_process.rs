@@ -5,9 +5,8 @@
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::http::request::Builder;
-use axum::http::{Extensions, Method, Request, StatusCode, header};
+use axum::http::{Extensions, Request, StatusCode, header};
 use axum::response::Response;
-use serde::de::DeserializeOwned;
 use stor_api::calls::Call;
 use stor_api::objects::Page;
 use stor_api::problem::Problem;
@@ -16,6 +15,7 @@ use tokio::sync::SemaphorePermit;
 use tower::ServiceExt as _;
 
 use crate::auth::authenticate::{FromConsole, Peer};
+use crate::handlers::OPERATIONS;
 use crate::problem::Failure;
 use crate::server::leader_proxy::LeaderProxy;
 
@@ -37,11 +37,6 @@ pub fn problem(status: u16, title: impl Into<String>) -> Box<Problem> {
         remedy: String::new(),
         placement: Vec::new(),
     })
-}
-
-/// Percent-encodes text for a path segment or a query value.
-pub fn encode(text: &str) -> String {
-    form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
 
 /// Marks a request that may be authenticated by its source network if it has no token.
@@ -134,45 +129,39 @@ impl Api {
         Err(serde_json::from_slice(&bytes).unwrap_or_else(|_| problem(status.as_u16(), status.to_string())))
     }
 
-    /// Reads one object. `path` is below `/api/v1`.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        self.send(Call::to_path(Method::GET, path).returning()).await
+    /// Reads every page of a list.
+    pub async fn list<T>(&self, list: Call<Page<T>>) -> Result<Vec<T>> {
+        self.list_first(list, usize::MAX).await
     }
 
-    /// Reads every page of a list. `path` may have a query.
-    pub async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
-        self.list_as::<T, T>(path).await
+    /// Like [`Self::list`], but converts each page before it reads the next, and stops when it has `count` entries.
+    pub async fn list_first<T, U: From<T>>(&self, list: Call<Page<T>>, count: usize) -> Result<Vec<U>> {
+        let list = list.limit(count.clamp(1, 1000));
+        let items = list.collect("", count, MAX_PAGES, |page| self.send(page)).await?;
+        items.ok_or_else(|| problem(502, "the list has more than 200,000 entries; use storctl"))
     }
+}
 
-    /// Like [`Self::list`], but converts each page before it reads the next.
-    pub async fn list_as<T: DeserializeOwned, U: From<T>>(&self, path: &str) -> Result<Vec<U>> {
-        self.list_first::<T, U>(path, usize::MAX).await
-    }
-
-    /// Like [`Self::list_as`], but stops when it has `count` entries.
-    pub async fn list_first<T: DeserializeOwned, U: From<T>>(
-        &self,
-        path: &str,
-        count: usize,
-    ) -> Result<Vec<U>> {
-        let limit = count.clamp(1, 1000);
-        let separator = if path.contains('?') { '&' } else { '?' };
-        let (mut items, mut after) = (Vec::new(), String::new());
-        for _ in 0..MAX_PAGES {
-            let page: Page<T> = self
-                .get(&format!("{path}{separator}limit={limit}&after={after}"))
-                .await?;
-            items.extend(page.items.into_iter().map(U::from));
-            match page.next {
-                Some(next) if items.len() < count => after = encode(&next),
-                _ => return Ok(items),
-            }
+/// The call to the operation with this ID, without a body. `names` are the variable segments of its path, in order.
+pub fn operation(id: &str, names: &[String]) -> Result<Call<()>> {
+    let unknown = || {
+        problem(
+            500,
+            format!("the API has no operation {id} for {} names", names.len()),
+        )
+    };
+    let operation = OPERATIONS.iter().find(|one| one.id == id).ok_or_else(unknown)?;
+    let mut names = names.iter().map(String::as_str);
+    let segments = operation.path.trim_start_matches("/api/v1/").split('/');
+    let segments = segments.map(|text| {
+        if text.starts_with('{') {
+            names.next()
+        } else {
+            Some(text)
         }
-        Err(problem(
-            502,
-            "the list has more than 200,000 entries; use storctl",
-        ))
-    }
+    });
+    let segments = segments.collect::<Option<Vec<_>>>().ok_or_else(unknown)?;
+    Ok(Call::new(operation.method.clone(), &segments))
 }
 
 /// The API's memory limits, for requests that another protocol serves on the same port.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use stor_api::calls;
 use stor_api::client::Error;
-use stor_api::objects::{Identity, TokenRole, TokenSpec};
+use stor_api::objects::{TokenRole, TokenSpec};
 use stor_rest::ApiListener;
 use stor_rest::in_process::Api;
 
@@ -31,7 +31,7 @@ fn serve_in_process(controller: &Controller) -> SocketAddr {
     let identify = move |request: Request| {
         let api = Api::new(router.clone(), None, request.extensions());
         async move {
-            match api.get::<Identity>("/own-token").await {
+            match api.send(stor_api::reads::identity()).await {
                 Ok(identity) => identity.name,
                 Err(problem) => format!("{} {}", problem.status, problem.remedy),
             }

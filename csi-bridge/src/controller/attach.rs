@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::{Attachment, AttachmentRole, AttachmentSpec, AttachmentState, NodeState};
+use stor_api::{calls, reads};
+use stor_client::attachment;
 use stor_host::lock;
 use stor_proto::csi;
 use tokio::time::Instant;
@@ -17,7 +18,7 @@ use crate::fields::required;
 use crate::orchestrator;
 use crate::status_codes::{ignore_not_found, status};
 use crate::volume_capability::Access;
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 /// Detaches in progress, by volume and node. The state is local to this process; another process restarts the
 /// wait, which is harmless.
@@ -109,39 +110,22 @@ impl Controller {
         if let Err(error) = self.client().send(calls::attach(id, &spec)).await {
             return Err(self.attach_error(id, node, &error).await);
         }
-        let mut poller = Poller::new(until, format!("volume {id} on node {node}"));
+        let mut wait = Wait::new(until, format!("volume {id} on node {node}"));
         loop {
-            let volume = self.client().volume(id).await.map_err(|error| status(&error))?;
-            let Some(attachment) = volume
-                .attachments
-                .iter()
-                .find(|attachment| attachment.node == node)
-            else {
-                return Err(Status::aborted(format!(
-                    "volume {id} was detached from node {node} while it was being attached; retry the \
-                     request"
-                )));
-            };
+            let found = self.find(reads::volume(id)).await?;
+            let own = found.as_ref().and_then(|volume| attachment::on(volume, node));
             // Two nodes saw no other attachment. Only the primary may keep its writable device.
-            if replays_journal && attachment.role == AttachmentRole::Forwarding {
+            if replays_journal && own.is_some_and(|own| own.role == AttachmentRole::Forwarding) {
                 self.request_detach(id, node, false).await?;
                 return Err(Status::aborted(format!(
                     "volume {id} was attached on another node before node {node}; retry the request"
                 )));
             }
-            match attachment.state {
-                // A suspended attachment counts as attached: its I/O blocks until the replicas are back. So
-                // does a failed one: if leftovers on the node block the device, they are removed only when
-                // the kubelet requests the volume, and only that request carries the key of an encrypted volume.
-                AttachmentState::Attached | AttachmentState::Suspended | AttachmentState::Failed => {
-                    self.record_usage(&volume, request).await;
-                    return Ok(HashMap::new());
-                }
-                AttachmentState::Attaching | AttachmentState::Detaching | AttachmentState::Unknown => {}
+            let state = attachment::published(id, node, found.clone());
+            if let Some((_, volume)) = wait.step(state, Code::Aborted).await?.zip(found) {
+                self.record_usage(&volume, request).await;
+                return Ok(HashMap::new());
             }
-            poller
-                .wait(wait_reason(attachment, "starting the engine"))
-                .await?;
         }
     }
 
@@ -192,15 +176,14 @@ impl Controller {
             return self.revoke(id, node, until).await;
         }
         let nodes = if node.is_empty() {
-            match self.client().volume(id).await {
-                Ok(volume) => volume
-                    .attachments
-                    .into_iter()
-                    .map(|attachment| attachment.node)
-                    .collect(),
-                Err(Error::NotFound { .. }) => return Ok(()),
-                Err(error) => return Err(status(&error)),
-            }
+            let attachments = self
+                .find(reads::volume(id))
+                .await?
+                .map_or_default(|volume| volume.attachments);
+            attachments
+                .into_iter()
+                .map(|attachment| attachment.node)
+                .collect()
         } else {
             vec![node.to_owned()]
         };
@@ -213,15 +196,10 @@ impl Controller {
     pub(super) async fn detach_from(&self, id: &str, node: &str, until: Instant) -> Result<(), Status> {
         self.request_detach(id, node, false).await?;
         let mut fenced = false;
-        let mut poller = Poller::new(until, format!("volume {id} on node {node}"));
+        let mut wait = Wait::new(until, format!("volume {id} on node {node}"));
         loop {
-            let volume = match self.client().volume(id).await {
-                Ok(volume) => Some(volume),
-                Err(Error::NotFound { .. }) => None,
-                Err(error) => return Err(status(&error)),
-            };
-            let attachments = volume.map_or_default(|volume| volume.attachments);
-            let Some(attachment) = attachments.iter().find(|attachment| attachment.node == node) else {
+            let volume = self.find(reads::volume(id)).await?;
+            let Some(attachment) = volume.as_ref().and_then(|volume| attachment::on(volume, node)) else {
                 self.pending_detaches.forget(id, node);
                 return Ok(());
             };
@@ -243,18 +221,14 @@ impl Controller {
                 self.request_detach(id, node, true).await?;
                 fenced = true;
             }
-            poller
-                .wait(wait_reason(attachment, "draining I/O in the engine"))
+            wait.step(attachment::detached(node, volume.as_ref()), Code::Aborted)
                 .await?;
         }
     }
 
     async fn is_offline(&self, node: &str) -> Result<bool, Status> {
-        match self.client().node(node).await {
-            Ok(found) => Ok(found.state == NodeState::Offline),
-            Err(Error::NotFound { .. }) => Ok(true),
-            Err(error) => Err(status(&error)),
-        }
+        let found = self.find(reads::node(node)).await?;
+        Ok(found.is_none_or(|found| found.state == NodeState::Offline))
     }
 
     async fn request_detach(&self, id: &str, node: &str, force: bool) -> Result<(), Status> {
@@ -277,14 +251,6 @@ fn may_replay_journal(access: &Access, attachments: &[Attachment], node: &str) -
     match active().find(|one| one.node == node) {
         Some(own) => !own.read_only,
         None => active().next().is_none(),
-    }
-}
-
-fn wait_reason<'a>(attachment: &'a Attachment, default_reason: &'a str) -> &'a str {
-    if attachment.reason.is_empty() {
-        default_reason
-    } else {
-        &attachment.reason
     }
 }
 

@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::Controller;
 use crate::status_codes::status;
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 /// Maximum number of reported failures that are remembered.
 const MAX_REPORTED_FAILURES: usize = 4096;
@@ -77,9 +77,9 @@ impl Controller {
 
     /// Waits until the job has succeeded.
     pub(super) async fn wait_for_job(&self, mut job: BackupJob, until: Instant) -> Result<(), Status> {
-        let mut poller = Poller::new(until, subject(&job));
+        let mut wait = Wait::new(until, subject(&job));
         while !job.state.is_finished() {
-            poller.wait(&progress(&job)).await?;
+            wait.pause(&progress(&job)).await?;
             job = self.refresh_job(&job).await?;
         }
         if job.state == BackupJobState::Failed {

@@ -20,7 +20,7 @@ use super::snapshots::{creation_time, to_csi_snapshot};
 use super::{Controller, names, parameters};
 use crate::fields::{required, signed};
 use crate::status_codes::{ignore_not_found, refusal_status, status};
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 impl Controller {
     /// The `CreateSnapshot` call for a backup. It returns when the local snapshot is taken. Kubernetes
@@ -109,7 +109,7 @@ impl Controller {
         mut job: BackupJob,
         until: Instant,
     ) -> Result<csi::Snapshot, Status> {
-        let mut poller = Poller::new(until, subject(&job));
+        let mut wait = Wait::new(until, subject(&job));
         loop {
             if let Some(uploading) = self.unfinished_backup(id).await? {
                 return Ok(uploading);
@@ -121,7 +121,7 @@ impl Controller {
                 let ready = self.finish_backup(id).await?;
                 return ready.ok_or_else(|| Status::aborted(format!("{id} was deleted; retry later")));
             }
-            poller.wait(&progress(&job)).await?;
+            wait.pause(&progress(&job)).await?;
             job = self.refresh_job(&job).await?;
         }
     }

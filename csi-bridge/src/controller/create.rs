@@ -10,10 +10,10 @@ use std::collections::HashMap;
 
 use stor_api::calls::{self, Call};
 use stor_api::client::Error;
-use stor_api::name;
-use stor_api::objects::{
-    BackupJob, Limits, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeSpec, VolumeState,
-};
+use stor_api::objects::{BackupJob, Limits, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeSpec};
+use stor_api::{name, reads};
+use stor_client::goal::GoalState;
+use stor_client::volume::{self, Cloning};
 use stor_proto::csi;
 use stor_proto::csi::volume_content_source::Type as Source;
 use tokio::time::Instant;
@@ -22,12 +22,11 @@ use tonic::{Code, Status};
 use super::backup_id::BackupId;
 use super::parameters::{Attributes, Parameters};
 use super::volume_size::{at_least, bytes, fit_file_system};
-use super::volumes::reason;
 use super::{Controller, names, usage};
 use crate::fields::{MKFS_OPTIONS, MOUNT_OPTIONS, ZONE, signed};
 use crate::orchestrator;
 use crate::status_codes::status;
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 /// Volume size used when the request specifies none.
 const DEFAULT_VOLUME_SIZE: u64 = 1 << 30;
@@ -68,7 +67,8 @@ impl Controller {
             );
         }
         let _guard = self.locks.try_lock(format!("volume {name}"))?;
-        self.wait_for_deletion(&name, until).await?;
+        // `DeleteVolume` does not wait until the name is free.
+        self.wait_for_volume(&name, until, earlier_volume_is_gone).await?;
         let (bytes, restore) = self
             .start_in_any_pool(request, (&name, range), &mut parameters, until)
             .await?;
@@ -77,7 +77,9 @@ impl Controller {
         if let Some(job) = restore {
             self.wait_for_job(job, until).await?;
         }
-        let volume = self.wait_until_ready(&name, until).await?;
+        let volume = self
+            .wait_for_volume(&name, until, |found| volume::created(&name, found))
+            .await?;
         // The volume may have been created by an earlier call that requested a different size.
         let actual_bytes = volume.size_bytes;
         let limit_bytes = request
@@ -221,6 +223,11 @@ impl Controller {
         self.client().send(call).await.map_err(|error| status(&error))
     }
 
+    /// Reads an object that may not exist.
+    pub(super) async fn find<R>(&self, read: Call<R>) -> Result<Option<R>, Status> {
+        self.client().find(read).await.map_err(|error| status(&error))
+    }
+
     fn spec(&self, name: &str, bytes: u64, parameters: &Parameters, zone: Option<&String>) -> VolumeSpec {
         let pod_zone = zone.map(|zone| (ZONE.1.to_owned(), zone.clone()));
         let near = parameters.near.clone().or(pod_zone);
@@ -253,64 +260,28 @@ impl Controller {
 
     /// Whether an earlier call has started this clone and it can still succeed.
     async fn is_being_cloned(&self, from: &str, into: &str) -> Result<bool, Status> {
-        match self.client().snapshot(from, &name::of_clone(into)).await {
-            Ok(snapshot) => Ok(matches!(
-                snapshot.state,
-                SnapshotState::Creating | SnapshotState::Ready
-            )),
-            Err(Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(status(&error)),
-        }
+        let snapshot = self.find(reads::snapshot(from, &name::of_clone(into))).await?;
+        Ok(snapshot.is_some_and(|one| matches!(one.state, SnapshotState::Creating | SnapshotState::Ready)))
     }
 
-    /// Waits until the clone exists. A clone is created from an intermediate snapshot, which holds the reason
-    /// if cloning fails.
-    async fn wait_for_clone(&self, from: &str, into: &str, until: Instant) -> Result<(), Status> {
-        let clone_snapshot = name::of_clone(into);
-        let mut poller = Poller::new(until, format!("volume {into}"));
+    /// Waits until the clone exists.
+    async fn wait_for_clone(&self, source: &str, name: &str, until: Instant) -> Result<(), Status> {
+        let (mut wait, temporary) = (Wait::new(until, format!("volume {name}")), name::of_clone(name));
         loop {
-            match self.client().volume(into).await {
-                Ok(_) => return Ok(()),
-                Err(Error::NotFound { .. }) => {}
-                Err(error) => return Err(status(&error)),
-            }
-            match self.client().snapshot(from, &clone_snapshot).await {
-                // The failure is final and leaves nothing behind.
-                Ok(snapshot) if snapshot.state == SnapshotState::Failed => {
-                    return Err(Status::resource_exhausted(format!(
-                        "cannot clone volume {from} at this time: {}",
-                        snapshot.reason
-                    )));
-                }
-                Ok(_) | Err(Error::NotFound { .. }) => {}
-                Err(error) => return Err(status(&error)),
-            }
-            poller.wait(&format!("volume {from} is being cloned")).await?;
-        }
-    }
-
-    async fn wait_until_ready(&self, name: &str, until: Instant) -> Result<Volume, Status> {
-        let mut poller = Poller::new(until, format!("volume {name}"));
-        loop {
-            let volume = self.client().volume(name).await.map_err(|error| status(&error))?;
-            let default_reason = match volume.state {
-                VolumeState::Healthy | VolumeState::Degraded | VolumeState::Suspended => return Ok(volume),
-                VolumeState::Creating => "its replicas are being created",
-                VolumeState::Unknown => "its status has not been reported yet",
-                VolumeState::Failed => "none of its replicas is reachable",
-                VolumeState::CatalogueBehind => {
-                    return Err(Status::aborted(format!(
-                        "volume {name} is locked: {}",
-                        volume.reason
-                    )));
-                }
-                VolumeState::Deleting => {
-                    return Err(Status::aborted(format!(
-                        "volume {name} is being deleted; retry later"
-                    )));
-                }
+            let cloning = Cloning {
+                source,
+                name,
+                snapshot: self.find(reads::snapshot(source, &temporary)).await?,
+                volume: self.find(reads::volume(name)).await?,
             };
-            poller.wait(reason(&volume, default_reason)).await?;
+            // A failure is final and leaves nothing behind.
+            if wait
+                .step(cloning.placed(), Code::ResourceExhausted)
+                .await?
+                .is_some()
+            {
+                return Ok(());
+            }
         }
     }
 
@@ -332,6 +303,16 @@ impl Controller {
             self.change(&volume.name, &change).await?;
         }
         Ok(())
+    }
+}
+
+fn earlier_volume_is_gone(found: Option<Volume>) -> GoalState<()> {
+    match volume::deleted(found) {
+        GoalState::Pending(cause, _) => GoalState::Pending(
+            format!("an earlier volume of this name is being deleted: {cause}"),
+            None,
+        ),
+        state => state,
     }
 }
 

@@ -12,7 +12,7 @@ use crate::fields::MKFS_OPTIONS;
 use crate::nfs::{self, MountOptions};
 use crate::orchestrator;
 use crate::volume_capability::{Access, Mount};
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 impl Controller {
     /// Like [`Access::all`], and rejects what this installation cannot export.
@@ -83,7 +83,7 @@ impl Controller {
                 .unwrap_or_default(),
             ..Record::default()
         };
-        let mut poller = Poller::new(until, format!("volume {id} on node {node}"));
+        let mut wait = Wait::new(until, format!("volume {id} on node {node}"));
         loop {
             let mut export = if let Some(export) = self.export(id).await? {
                 export
@@ -108,14 +108,14 @@ impl Controller {
                 let context = [(nfs::SERVER, address.to_string()), (nfs::MOUNT_KEY, key)];
                 return Ok(context.map(|(name, value)| (name.to_owned(), value)).into());
             }
-            poller.wait(&wait_reason(&export)).await?;
+            wait.pause(&wait_reason(&export)).await?;
         }
     }
 
     /// Removes a client, or all if `node` is empty, and waits until the server refuses it. After the last one, waits
     /// until the volume is detached, so that it can be deleted.
     pub(super) async fn revoke(&self, id: &str, node: &str, until: Instant) -> Result<(), Status> {
-        let mut poller = Poller::new(until, format!("volume {id} on node {node}"));
+        let mut wait = Wait::new(until, format!("volume {id} on node {node}"));
         while let Some(mut export) = self.export(id).await? {
             export
                 .record
@@ -131,7 +131,7 @@ impl Controller {
             {
                 break;
             }
-            poller.wait(&wait_reason(&export)).await?;
+            wait.pause(&wait_reason(&export)).await?;
         }
         Ok(())
     }

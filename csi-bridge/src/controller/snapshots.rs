@@ -1,9 +1,10 @@
 //! Snapshots of single volumes.
 
 use k8s_openapi::jiff::Timestamp;
-use stor_api::calls;
-use stor_api::client::{Error, Filter};
+use stor_api::client::Filter;
 use stor_api::objects::{Snapshot, SnapshotSpec, SnapshotState, SnapshotsSpec};
+use stor_api::{calls, reads};
+use stor_client::snapshot;
 use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -13,7 +14,7 @@ use super::volumes::page;
 use super::{Controller, names, parameters};
 use crate::fields::{required, signed};
 use crate::status_codes::{ignore_not_found, refusal_status, status};
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 impl Controller {
     /// Fetches a snapshot. Returns `NOT_FOUND` unless it exists and belongs to this tenant.
@@ -105,44 +106,14 @@ impl Controller {
         let spec = SnapshotsSpec { snapshots, freeze };
         let begun = self.client().send(calls::create_snapshots(&spec)).await;
         begun.map_err(|error| refusal_status(&error))?;
-        let mut poller = Poller::new(until, format!("snapshot {id}"));
-        loop {
-            let mut created = Vec::new();
-            let mut pending_reason = None;
-            for one in &spec.snapshots {
-                let found = self.client().snapshot(&one.volume, &one.name).await;
-                let found = found.map_err(|error| match error {
-                    Error::NotFound { .. } => {
-                        Status::aborted(format!("snapshot {id} was deleted while it was being created"))
-                    }
-                    error => status(&error),
-                })?;
-                match found.state {
-                    SnapshotState::Ready => created.push(found),
-                    SnapshotState::Creating => pending_reason = Some(found.reason),
-                    // A failure leaves nothing behind, and a retry with the same name creates the snapshot again.
-                    SnapshotState::Failed | SnapshotState::Deleting => {
-                        let code = match found.state {
-                            SnapshotState::Failed => Code::Internal,
-                            _ => Code::Aborted,
-                        };
-                        return Err(Status::new(
-                            code,
-                            format!("cannot create snapshot {id}: {}", found.reason),
-                        ));
-                    }
-                }
-            }
-            let Some(reason) = pending_reason else {
-                return Ok(created);
-            };
-            let reason = if reason.is_empty() {
-                "it is being created"
-            } else {
-                &reason
-            };
-            poller.wait(reason).await?;
+        let (mut wait, mut created) = (Wait::new(until, format!("snapshot {id}")), Vec::new());
+        while let Some(SnapshotSpec { volume, name }) = spec.snapshots.get(created.len()) {
+            let found = self.find(reads::snapshot(volume, name)).await?;
+            let state = snapshot::ready(&names::snapshot_id(volume, name), found);
+            // A failure leaves nothing behind, and a retry with the same name creates the snapshot again.
+            created.extend(wait.step(state, Code::Internal).await?);
         }
+        Ok(created)
     }
 
     /// Fails if the snapshot exists and belongs to a group. The members of a group are only deleted together.

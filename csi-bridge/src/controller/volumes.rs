@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use stor_api::calls;
-use stor_api::client::{Error, Filter};
+use stor_api::client::Filter;
 use stor_api::objects::{Volume, VolumeChange, VolumeState};
+use stor_api::{calls, reads};
+use stor_client::goal::GoalState;
+use stor_client::volume;
 use stor_proto::csi;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::backups::check_no_upload;
 use super::restore::latest_restore;
@@ -16,7 +18,7 @@ use super::{Controller, names};
 use crate::fields::{required, signed};
 use crate::status_codes::{expansion_status, ignore_not_found, status};
 use crate::volume_capability::Access;
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 impl Controller {
     /// Fetches a volume. Returns `NOT_FOUND` unless it exists and belongs to this tenant.
@@ -44,15 +46,23 @@ impl Controller {
         };
         let changed = self.client().send(calls::change_volume(name, &change)).await;
         changed.map_err(|error| expansion_status(&error))?;
-        let mut poller = Poller::new(until, format!("volume {name}"));
+        let resized = |found| volume::resized(name, bytes, found);
+        self.wait_for_volume(name, until, resized).await.map(drop)
+    }
+
+    /// Waits until a volume reaches a goal.
+    pub(super) async fn wait_for_volume<T>(
+        &self,
+        name: &str,
+        until: Instant,
+        goal: impl Fn(Option<Volume>) -> GoalState<T>,
+    ) -> Result<T, Status> {
+        let mut wait = Wait::new(until, format!("volume {name}"));
         loop {
-            let volume = self.client().volume(name).await.map_err(|error| status(&error))?;
-            if volume.size_bytes >= bytes {
-                return Ok(());
+            let state = goal(self.find(reads::volume(name)).await?);
+            if let Some(value) = wait.step(state, Code::Aborted).await? {
+                return Ok(value);
             }
-            poller
-                .wait(reason(&volume, "its replicas are being expanded"))
-                .await?;
         }
     }
 
@@ -138,25 +148,6 @@ impl Controller {
         }
     }
 
-    /// Waits while a deleted volume still has the name, because [`Self::delete`] does not.
-    pub(super) async fn wait_for_deletion(&self, name: &str, until: Instant) -> Result<(), Status> {
-        let mut poller = Poller::new(until, format!("volume {name}"));
-        loop {
-            match self.client().volume(name).await {
-                Ok(volume) if volume.state == VolumeState::Deleting => {
-                    let cause = reason(&volume, "its replicas are being removed");
-                    poller
-                        .wait(&format!(
-                            "an earlier volume of this name is being deleted: {cause}"
-                        ))
-                        .await?;
-                }
-                Ok(_) | Err(Error::NotFound { .. }) => return Ok(()),
-                Err(error) => return Err(status(&error)),
-            }
-        }
-    }
-
     pub(super) async fn list(
         &self,
         request: &csi::ListVolumesRequest,
@@ -189,14 +180,6 @@ impl Controller {
             .volumes(&filter)
             .await
             .map_err(|error| status(&error))
-    }
-}
-
-pub(super) fn reason<'a>(volume: &'a Volume, fallback: &'a str) -> &'a str {
-    if volume.reason.is_empty() {
-        fallback
-    } else {
-        &volume.reason
     }
 }
 
@@ -285,7 +268,7 @@ mod tests {
             page(all(&[]), 0, "invalid-token", String::as_str)
                 .unwrap_err()
                 .code(),
-            tonic::Code::Aborted
+            Code::Aborted
         );
     }
 }

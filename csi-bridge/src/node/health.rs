@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::stage::mount_table_error;
 use super::{Node, mounts};
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 /// Maximum wait for a probe, which normally needs no I/O.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,12 +38,12 @@ impl Node {
     ) -> Result<Condition, Status> {
         let until = until.min(Instant::now() + PROBE_TIMEOUT);
         let subject = format!("file system {device:?}");
-        let mut poller = Poller::new(until, subject.clone());
+        let mut wait = Wait::new(until, subject.clone());
         // With the lock, a hung file system occupies only one thread.
         let guard = loop {
             match self.locks.try_lock(&subject) {
                 Ok(guard) => break guard,
-                Err(_) if poller.wait("it is being probed").await.is_ok() => {}
+                Err(_) if wait.pause("it is being probed").await.is_ok() => {}
                 Err(_) => return Ok(Condition::Unresponsive),
             }
         };

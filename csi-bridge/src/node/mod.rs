@@ -41,7 +41,7 @@ use tonic::{Request, Response, Status};
 use crate::fields::{ZONE, path, required};
 use crate::identity::Health;
 use crate::operation_lock::{OperationGuard, OperationLocks};
-use crate::wait::Poller;
+use crate::wait::Wait;
 use crate::wait::deadline;
 use satellite::Satellite;
 use stage_tracker::StagingTracker;
@@ -118,12 +118,12 @@ impl Node {
             return self.lock_volume(volume).map(Some);
         };
         let unmount_deadline = since + self.limits.unmount;
-        let mut poller = Poller::new(until.min(unmount_deadline), format!("volume {volume}"));
+        let mut wait = Wait::new(until.min(unmount_deadline), format!("volume {volume}"));
         loop {
             if let Ok(guard) = self.lock_volume(volume) {
                 return Ok(Some(guard));
             }
-            match poller.wait("its staging has not finished yet").await {
+            match wait.pause("its staging has not finished yet").await {
                 Ok(()) => {}
                 Err(timed_out) if until < unmount_deadline => return Err(timed_out),
                 Err(_) => {

@@ -22,7 +22,7 @@ use super::{Node, mounts};
 use crate::fields::{path, required};
 use crate::nfs::{self, MountOptions};
 use crate::volume_capability::Access;
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 /// A new Service takes a moment to reach the node, and a connection from before that is never answered.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -214,7 +214,7 @@ impl Node {
 
 /// Unlike a mount, this wait can be cancelled.
 async fn wait_for_server(volume: &str, server: SocketAddr, until: Instant) -> Result<(), Status> {
-    let mut poller = Poller::new(until, server.to_string());
+    let mut wait = Wait::new(until, server.to_string());
     loop {
         let attempt = timeout_at(
             until.min(Instant::now() + CONNECT_TIMEOUT),
@@ -232,7 +232,7 @@ async fn wait_for_server(volume: &str, server: SocketAddr, until: Instant) -> Re
                  address to its annotation stor.dev/nfs-addresses"
             )));
         }
-        poller.wait(&silent_message(volume)).await?;
+        wait.pause(&silent_message(volume)).await?;
     }
 }
 

@@ -17,7 +17,7 @@ use super::{Node, layout, mounts, read_only_device, run_detached};
 use crate::fields::{path, required, signed};
 use crate::orchestrator;
 use crate::volume_capability::Access;
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 /// The result of an attempt to publish a volume.
 #[derive(PartialEq, Eq)]
@@ -189,13 +189,13 @@ impl Node {
             return Err(absent());
         }
         let required_bytes = request.capacity_range.map_or(0, |range| range.required_bytes);
-        let mut poller = Poller::new(until, format!("volume {volume}"));
+        let mut wait = Wait::new(until, format!("volume {volume}"));
         let device = loop {
             let device = self.satellite.device(volume, until).await?;
             if signed(device.size) >= required_bytes {
                 break device;
             }
-            poller.wait("the node has not received the new size yet").await?;
+            wait.pause("the node has not received the new size yet").await?;
         };
         let mounted = mounts::at(at).map_err(|error| mount_table_error(&error))?;
         match mounted {

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::filesystem::{self, FilesystemInfo};
-use crate::wait::Poller;
+use crate::wait::Wait;
 use crate::{key_secret, unix_channel};
 
 /// Timeout of a request to the satellite. The satellite responds from memory, except when it must ask the
@@ -96,7 +96,7 @@ impl Satellite {
         secret: &HashMap<String, String>,
         until: Instant,
     ) -> Result<Device, Status> {
-        let mut poller = Poller::new(until, format!("volume {volume}"));
+        let mut wait = Wait::new(until, format!("volume {volume}"));
         let attachment_deadline = Instant::now() + ATTACHMENT_TIMEOUT;
         loop {
             let reply = match self.query_device(volume).await {
@@ -106,7 +106,7 @@ impl Satellite {
                     if Instant::now() >= attachment_deadline {
                         return Err(absent);
                     }
-                    poller.wait(absent.message()).await?;
+                    wait.pause(absent.message()).await?;
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -119,7 +119,7 @@ impl Satellite {
             }
             if reply.locked {
                 self.unlock(volume, secret).await?;
-                poller.wait("it is being unlocked").await?;
+                wait.pause("it is being unlocked").await?;
                 continue;
             }
             if reply.device.is_empty() || !reply.serves {
@@ -128,7 +128,7 @@ impl Satellite {
                 } else {
                     &reply.reason
                 };
-                poller.wait(reason).await?;
+                wait.pause(reason).await?;
                 continue;
             }
             let device = Device {

@@ -26,7 +26,7 @@ use super::stage_tracker::{DeviceGuard, Staging};
 use super::{Node, corruption, filesystem, health, mount_failure, mounts};
 use crate::fields::{MKFS_OPTIONS, path, required};
 use crate::volume_capability::{Access, Mount};
-use crate::wait::Poller;
+use crate::wait::Wait;
 
 /// Time within which the device of a working volume appears.
 const DEVICE_READY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -313,7 +313,7 @@ impl Node {
             return Ok(None);
         }
         // The device is resized shortly after the volume.
-        let mut poller = Poller::new(until, format!("volume {volume}"));
+        let mut wait = Wait::new(until, format!("volume {volume}"));
         loop {
             if device.bytes()? >= target_size {
                 break;
@@ -323,7 +323,7 @@ impl Node {
             } else {
                 &device.reason
             };
-            poller.wait(reason).await?;
+            wait.pause(reason).await?;
         }
         Ok(Some(found))
     }

@@ -10,7 +10,7 @@
 //! * Each call returns within the configured timeout. Failures are reported as a typed [`Error`].
 //!
 //! Non-goals: waiting for the work that a request starts, such as creating replicas or starting an engine.
-//! Callers poll for the result.
+//! The crate `stor-client` does that.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,11 +18,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use reqwest::header::CONTENT_TYPE;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::calls::{Call, segment};
-use crate::objects::{NewToken, Page, TokenSpec};
+use crate::calls::Call;
+use crate::objects::{NewToken, TokenSpec};
 use crate::problem::Problem;
 
 mod download;
@@ -34,6 +33,7 @@ mod transfer;
 
 pub use crate::LOCAL_SOCKET;
 pub use crate::calls::BackupRef;
+pub use crate::reads::Filter;
 pub use download::DownloadError;
 pub use error::{Error, SetupError, Tried};
 pub use events::EventStream;
@@ -65,8 +65,6 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response body.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// Maximum number of pages read for one list. A full page from the server holds at least 100 objects.
-const MAX_PAGES: usize = 100_000;
 
 /// Connection settings of a [`Client`].
 #[derive(Clone, Debug)]
@@ -104,20 +102,6 @@ impl std::fmt::Debug for Client {
             .field("timeout", &self.timeout)
             .finish_non_exhaustive()
     }
-}
-
-/// Filter for lists of events, volumes or replicas. A field that is `None` matches everything.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct Filter {
-    /// Only objects on this node.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
-    /// Only objects of this volume.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub volume: Option<String>,
-    /// Only volumes and snapshots of this tenant.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tenant: Option<String>,
 }
 
 impl Client {
@@ -211,46 +195,6 @@ impl Client {
             spec.nonce = stor_pki::nonce().ok();
         }
         self.send(crate::calls::create_token(&spec)).await
-    }
-
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
-        let response = self.call(&reqwest::Method::GET, path, None).await?;
-        response.read(path)
-    }
-
-    async fn list<T: DeserializeOwned>(&self, path: &str, filter: &Filter) -> Result<Vec<T>, Error> {
-        let (path, query) = path.split_once('?').unwrap_or((path, ""));
-        let mut query = query.to_owned();
-        for (key, value) in [
-            ("node", &filter.node),
-            ("volume", &filter.volume),
-            ("tenant", &filter.tenant),
-        ] {
-            if let Some(value) = value {
-                query = format!("{query}&{key}={}", segment(value));
-            }
-        }
-        let mut items = Vec::new();
-        let mut after = String::new();
-        for _ in 0..MAX_PAGES {
-            let separator = if query.is_empty() && after.is_empty() {
-                ""
-            } else {
-                "?"
-            };
-            let rest = format!("{query}{after}");
-            let page: Page<T> = self
-                .get(&format!("{path}{separator}{}", rest.trim_start_matches('&')))
-                .await?;
-            items.extend(page.items);
-            match page.next {
-                Some(next) => after = format!("&after={}", segment(&next)),
-                None => return Ok(items),
-            }
-        }
-        Err(Error::Endless {
-            path: path.to_owned(),
-        })
     }
 
     /// Whether a request was sent again after an attempt whose outcome is unknown. A refusal may then be caused by that

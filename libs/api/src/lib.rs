@@ -13,6 +13,7 @@ pub mod maintenance;
 pub use stor_name as name;
 pub mod objects;
 pub mod problem;
+pub mod reads;
 pub mod satellite_command;
 pub mod size;
 pub mod transfer;

@@ -12,7 +12,6 @@ pub mod disk_image;
 pub mod duration;
 pub mod name;
 pub mod property;
-pub mod settings;
 pub mod text;
 pub mod yaml;
 

@@ -16,6 +16,7 @@ mod proxmox_library;
 mod proxmox_outages;
 mod python;
 mod settings;
+mod verdicts;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -5,7 +5,10 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use stor_api::calls::Call;
 use stor_api::client::Error;
+use stor_client::goal::Unmet;
+pub use stor_client::goal::{GoalState, Poller};
 
 use crate::context::Context;
 use crate::duration::seconds;
@@ -15,66 +18,33 @@ use crate::output::{Format, note};
 pub mod snapshot;
 pub mod volume;
 
-/// Initial poll interval, which grows up to [`MAX_POLL_INTERVAL`]. It is short because a create or attach
-/// takes only tens of milliseconds.
-const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the controllers may be unavailable before a wait ends. It covers an election or a reboot.
 const OUTAGE_TIMEOUT: Duration = Duration::from_mins(10);
-
-/// The growing pause between two polls.
-#[derive(Debug, Default)]
-pub struct Backoff(Duration);
-
-impl Backoff {
-    fn next_interval(&mut self) -> Duration {
-        self.0 = (self.0 * 3 / 2).clamp(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
-        self.0
-    }
-
-    pub async fn sleep(&mut self) {
-        tokio::time::sleep(self.next_interval()).await;
-    }
-}
-
-/// The result of one poll.
-#[derive(Debug)]
-pub enum PollResult<T> {
-    /// The operation is complete.
-    Done(T),
-    /// The operation is in progress: a status message and, if known, the percentage completed (0 to 100).
-    Pending(String, Option<f64>),
-}
 
 /// Calls `poll` until the operation completes, fails or times out. `operation` names it in messages, such as
 /// "creation of volume db1".
 pub async fn until<T>(
     context: &Context,
     operation: &str,
-    mut poll: impl AsyncFnMut() -> Result<PollResult<T>, Failure>,
+    mut poll: impl AsyncFnMut() -> Result<GoalState<T>, Failure>,
 ) -> Result<T, Failure> {
     let mut display = ProgressDisplay::new(context, operation);
-    let mut backoff = Backoff::default();
-    loop {
-        let status = match poll().await {
-            Ok(PollResult::Done(value)) => {
-                display.clear();
-                return Ok(value);
-            }
-            Ok(PollResult::Pending(status, percent)) => {
-                display.update(&status, percent);
-                status
-            }
-            Err(failure) => {
-                display.clear();
-                return Err(failure);
-            }
-        };
-        let remaining = context.deadline.saturating_duration_since(Instant::now());
-        if remaining.is_zero() {
-            display.clear();
+    let shown = async || {
+        let state = poll().await?;
+        match &state {
+            GoalState::Pending(status, percent) => display.update(status, *percent),
+            GoalState::Failing(fault) => display.update(&fault.to_string(), None),
+            GoalState::Done(_) | GoalState::Failed(_) => {}
+        }
+        Ok::<_, Failure>(state)
+    };
+    let result = Poller::ending_at(context.deadline).until(shown).await;
+    display.clear();
+    result?.map_err(|unmet| match unmet {
+        Unmet::Failed(fault) => fault.into(),
+        Unmet::TimedOut(status) => {
             let waited = seconds(context.timeout);
-            return Err(Failure::new(
+            Failure::new(
                 Exit::TimedOut,
                 format!("timed out after {waited} waiting for {operation}"),
             )
@@ -82,10 +52,22 @@ pub async fn until<T>(
             .help(
                 "the operation continues in the background; check its progress with `storctl status`, \
                      or use --timeout to wait longer",
-            ));
+            )
         }
-        tokio::time::sleep(backoff.next_interval().min(remaining)).await;
-    }
+    })
+}
+
+/// Waits until the object of `read` reaches a goal.
+pub async fn until_read<R, T>(
+    context: &Context,
+    operation: &str,
+    read: Call<R>,
+    goal: impl Fn(Option<R>) -> GoalState<T>,
+) -> Result<T, Failure> {
+    until(context, operation, async || {
+        Ok(goal(context.client.find(read.clone()).await?))
+    })
+    .await
 }
 
 /// Repeats a read while the controllers are unavailable, and passes each cause to `report`.
@@ -93,18 +75,17 @@ pub async fn through_outage<T>(
     mut report: impl FnMut(&str),
     read: impl AsyncFn() -> Result<T, Error>,
 ) -> Result<T, Failure> {
-    let started = Instant::now();
+    let mut poller = Poller::new(OUTAGE_TIMEOUT);
     loop {
         match read().await.map_err(Failure::from) {
-            Err(failure)
-                if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
-                    && started.elapsed() < OUTAGE_TIMEOUT =>
-            {
+            Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) => {
                 report(&failure.title);
+                if !poller.pause().await {
+                    return Err(failure);
+                }
             }
             result => return result,
         }
-        tokio::time::sleep(MAX_POLL_INTERVAL).await;
     }
 }
 

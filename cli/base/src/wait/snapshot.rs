@@ -1,34 +1,13 @@
 //! Waiting for snapshots.
 
-use stor_api::client::Error;
-use stor_api::objects::{Pool, Snapshot, SnapshotCopyState, SnapshotState};
-use stor_api::size;
+use stor_api::objects::{Pool, Snapshot};
+use stor_api::{reads, size};
+use stor_client::snapshot;
 
+use super::until_read;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::snapshot_name::Name;
-use crate::wait::{self, PollResult};
-
-/// Returns the progress message for a snapshot that is not ready, and the percentage copied on its slowest
-/// replica.
-pub fn creation_progress(snapshot: &Snapshot) -> (&'static str, Option<f64>) {
-    let copying = snapshot
-        .copies
-        .iter()
-        .filter(|copy| copy.state == SnapshotCopyState::Copying);
-    let slowest = copying
-        .map(|copy| percent(copy.copied_bytes.unwrap_or(0), snapshot.size_bytes))
-        .min();
-    match slowest {
-        Some(percent) => ("being copied; writes continue", Some(f64::from(percent))),
-        None => ("being created", None),
-    }
-}
-
-/// `done` as a percentage of `size`.
-pub fn percent(done: u64, size: u64) -> u8 {
-    u8::try_from(u128::from(done) * 100 / u128::from(size.max(1))).unwrap_or(100)
-}
 
 /// Warns in advance if the operation will be slow: pools without reflink support copy all allocated data.
 pub async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Result<(), Failure> {
@@ -68,38 +47,21 @@ pub async fn warn_of_copying(context: &Context, volumes: &[&str]) -> Result<(), 
 
 /// Waits until a snapshot is ready.
 pub async fn wait_until_ready(context: &Context, name: &Name) -> Result<Snapshot, Failure> {
-    wait::until(context, &format!("creation of snapshot {name}"), || async {
-        let snapshot = context.client.snapshot(&name.volume, &name.name).await?;
-        match snapshot.state {
-            SnapshotState::Creating => {
-                let (status, percent) = creation_progress(&snapshot);
-                Ok(PollResult::Pending(status.to_owned(), percent))
-            }
-            SnapshotState::Ready => Ok(PollResult::Done(snapshot)),
-            SnapshotState::Failed => {
-                Err(Failure::failed(format!("cannot create snapshot {name}")).detail(snapshot.reason))
-            }
-            SnapshotState::Deleting => Err(Failure::failed(format!("snapshot {name} is being deleted"))),
-        }
+    let (operation, read) = (
+        format!("creation of snapshot {name}"),
+        reads::snapshot(&name.volume, &name.name),
+    );
+    until_read(context, &operation, read, |found| {
+        snapshot::ready(&name.to_string(), found)
     })
     .await
 }
 
 /// Waits until the deletion of a snapshot is complete.
 pub async fn wait_until_deleted(context: &Context, name: &Name) -> Result<(), Failure> {
-    wait::until(context, &format!("deletion of snapshot {name}"), || async {
-        match context.client.snapshot(&name.volume, &name.name).await {
-            Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),
-            Err(error) => Err(error.into()),
-            Ok(snapshot) if snapshot.state != SnapshotState::Deleting => Ok(PollResult::Done(())),
-            Ok(snapshot) => {
-                let nodes: Vec<&str> = snapshot.copies.iter().map(|copy| copy.node.as_str()).collect();
-                Ok(PollResult::Pending(
-                    format!("removing snapshot replicas on {}", nodes.join(", ")),
-                    None,
-                ))
-            }
-        }
-    })
-    .await
+    let (operation, read) = (
+        format!("deletion of snapshot {name}"),
+        reads::snapshot(&name.volume, &name.name),
+    );
+    until_read(context, &operation, read, snapshot::deleted).await
 }

@@ -1,18 +1,18 @@
 //! Volumes of a quickstart: creates the demo volume of a new cluster, so that a device is available
 //! immediately, and lists the volumes for the welcome screen.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use stor_api::calls;
 use stor_api::client::Filter;
 use stor_api::name::TransportKind;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, NodeKind, Volume, VolumeSpec};
 
-use super::POLL_INTERVAL;
 use super::cluster::Cluster;
 use super::topology::{CLIENT, POOL};
 use crate::error::Failure;
 use crate::output::note;
+use crate::wait::Poller;
 use crate::wait::volume::{wait_until_attached, wait_until_created, wait_until_detached};
 
 /// Name of the demo volume.
@@ -86,7 +86,7 @@ async fn attach(cluster: &Cluster, transport: Option<&str>) -> Result<(), Failur
 /// Returns all volumes once every attachment is served again, or in their current state after a timeout. If
 /// the request fails, prints the error and returns an empty list.
 pub(crate) async fn wait_until_served(cluster: &Cluster) -> Vec<Volume> {
-    let deadline = Instant::now() + REATTACH_TIMEOUT;
+    let mut poller = Poller::new(REATTACH_TIMEOUT);
     loop {
         let mut volumes = match cluster.client().volumes(&Filter::default()).await {
             Ok(volumes) => volumes,
@@ -97,10 +97,9 @@ pub(crate) async fn wait_until_served(cluster: &Cluster) -> Vec<Volume> {
         };
         volumes.sort_by(|one, other| one.name.cmp(&other.name));
         let mut all = volumes.iter().flat_map(|volume| &volume.attachments);
-        if all.all(is_settled) || Instant::now() >= deadline {
+        if all.all(is_settled) || !poller.pause().await {
             return volumes;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

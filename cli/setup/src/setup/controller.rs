@@ -15,7 +15,7 @@ use super::state::State;
 use super::units::{self, Runtime};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::wait::PollResult;
+use crate::wait::GoalState;
 
 /// Holds the single-use token until the controller has joined.
 const TOKEN_FILE: &str = "/etc/stor/controller.token";
@@ -207,9 +207,9 @@ pub(super) async fn wait_until_online(context: &Context, name: &str) -> Result<V
             let is_online =
                 |one: &Controller| one.name == name && one.online && one.role != ControllerRole::Learner;
             Ok(if all.iter().any(is_online) {
-                PollResult::Done(all)
+                GoalState::Done(all)
             } else {
-                PollResult::Pending("not online yet".to_owned(), None)
+                GoalState::Pending("not online yet".to_owned(), None)
             })
         },
     )

@@ -12,7 +12,7 @@ use stor_api::objects::{CANDIDATE_PROPERTY, Controller, Node, NodeChange};
 use super::retry;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::wait::PollResult;
+use crate::wait::GoalState;
 
 /// How long a candidate waits for those ahead of it. Each normally takes a few seconds.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,11 +38,11 @@ pub(super) async fn wait_for_turn(context: &Context, name: &str, limit: usize) -
                 .map(|node| node.name.as_str())
                 .collect();
             Ok(if expected_controllers(&controllers, &ahead) >= limit {
-                PollResult::Done(false)
+                GoalState::Done(false)
             } else if ahead.is_empty() || Instant::now() >= give_up {
-                PollResult::Done(true)
+                GoalState::Done(true)
             } else {
-                PollResult::Pending(format!("waiting for {}", ahead.join(", ")), None)
+                GoalState::Pending(format!("waiting for {}", ahead.join(", ")), None)
             })
         },
     )

@@ -15,7 +15,7 @@ use super::state::{State, other_cluster};
 use super::{address, retry, units};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::wait::PollResult;
+use crate::wait::GoalState;
 
 /// Holds the single-use token until the node is online.
 const TOKEN_FILE: &str = "/etc/stor/node.token";
@@ -241,9 +241,9 @@ pub(super) async fn start(
     }
     retry::until(context, &format!("node {name}"), "stor-satellite", async || {
         Ok(match context.client.node(name).await?.state {
-            NodeState::Online => PollResult::Done(()),
+            NodeState::Online => GoalState::Done(()),
             NodeState::New | NodeState::Offline => {
-                PollResult::Pending("its satellite has not connected yet".to_owned(), None)
+                GoalState::Pending("its satellite has not connected yet".to_owned(), None)
             }
         })
     })

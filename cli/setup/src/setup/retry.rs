@@ -5,18 +5,18 @@ use stor_api::client::Error;
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Polls until `poll` is done or the command times out. `unit` is the unit whose log explains a timeout.
 pub(super) async fn until<T>(
     context: &Context,
     awaited: &str,
     unit: &str,
-    poll: impl AsyncFn() -> Result<PollResult<T>, Error>,
+    poll: impl AsyncFn() -> Result<GoalState<T>, Error>,
 ) -> Result<T, Failure> {
     let result = wait::until(context, awaited, async || match poll().await {
         Err(error @ (Error::Unreachable { .. } | Error::TimedOut { .. })) => {
-            Ok(PollResult::Pending(Failure::from(error).title, None))
+            Ok(GoalState::Pending(Failure::from(error).title, None))
         }
         other => Ok(other?),
     })
@@ -36,7 +36,7 @@ pub(super) async fn call<T>(
     call: impl AsyncFn() -> Result<T, Error>,
 ) -> Result<T, Failure> {
     until(context, "the controllers", "stor-controller", async || {
-        call().await.map(PollResult::Done)
+        call().await.map(GoalState::Done)
     })
     .await
 }

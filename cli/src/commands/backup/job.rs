@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::error::Failure;
 use crate::output::progress::Progress;
 use crate::output::{self, note};
-use crate::wait::{Backoff, through_outage};
+use crate::wait::{Poller, through_outage};
 
 /// Waits for jobs, and knows which one an interruption leaves running.
 #[derive(Default)]
@@ -45,10 +45,10 @@ impl Follower {
         let (id, operation) = (job.id.clone(), render::operation(&job));
         self.unfinished.set(Some(id.clone()));
         let mut progress = Progress::new(context.out.format, &operation);
-        let mut backoff = Backoff::default();
+        let mut poller = Poller::endless();
         while !job.state.is_finished() {
             progress.update(job.done_bytes, job.total_bytes, &status(&job));
-            backoff.sleep().await;
+            poller.pause().await;
             let report =
                 |cause: &str| progress.update(job.done_bytes, job.total_bytes, &format!("{cause}; retrying"));
             job = through_outage(report, async || context.client.backup_job(&id).await)

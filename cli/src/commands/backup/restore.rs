@@ -1,14 +1,12 @@
 //! `storctl backup restore`: as a new volume, or into an existing one.
 
 use clap::{ArgGroup, Args};
-use stor_api::objects::RestoreSpec;
 use stor_api::{calls, size};
 
 use super::{OneBackup, job, print_started, render, select_remote};
 use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::error::Failure;
-use crate::existing::IfExists;
 use crate::parse;
 use crate::wait::snapshot::warn_of_copying;
 use crate::wait::volume::wait_until_created;
@@ -26,32 +24,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long, group = "destination", value_name = "EXISTING", add = completion::volumes(), value_parser = parse::existing,
         conflicts_with_all = ["size", "class", "replicas", "pool", "tag", "spread", "together", "min_in_sync", "if_exists"])]
     into: Option<String>,
-    /// Size of the new volume [default and minimum: the size of the backup]
-    #[arg(long, value_parser = parse::volume_size)]
-    size: Option<parse::VolumeSize>,
-    /// Class that supplies defaults for the other options [default: the backup's, if this cluster has it]
-    #[arg(long, add = completion::classes(), value_parser = parse::existing)]
-    class: Option<String>,
-    /// Number of replicas [default: from the class, otherwise from the backup]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
-    replicas: Option<u8>,
-    /// Pool to allocate replicas from [default: from the class, otherwise any]
-    #[arg(long, add = completion::pools(), value_parser = parse::existing)]
-    pool: Option<String>,
-    /// Tag that the pool must have; repeatable
-    #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
-    tag: Vec<String>,
-    /// Node property, such as zone, that must differ between replicas
-    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
-    spread: Option<String>,
-    /// Node property that must be the same for all replicas
-    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
-    together: Option<String>,
-    /// Minimum number of in-sync replicas [default: 1, or 2 with 3 or more replicas]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
-    min_in_sync: Option<u8>,
     #[command(flatten)]
-    if_exists: IfExists,
+    copy: volume::CopyArgs,
 }
 
 pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
@@ -60,19 +34,8 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
     };
     let OneBackup { backup, location } = &args.source;
     let remote = select_remote(context, location.remote.as_deref()).await?;
-    let existing = volume::check_existing(context, &name, args.if_exists.of_copy()).await?;
-    let spec = RestoreSpec {
-        name,
-        size_bytes: args.size.map(|size| size.bytes),
-        class: args.class,
-        replicas: args.replicas,
-        pool: args.pool,
-        tags: args.tag,
-        spread: args.spread,
-        together: args.together,
-        min_in_sync: args.min_in_sync,
-        ..RestoreSpec::default()
-    };
+    let existing = volume::check_existing(context, &name, args.copy.if_exists.of_copy()).await?;
+    let spec = args.copy.request(name);
     let reference = location.of(&remote, backup);
     let job = context.send(calls::restore_backup(reference, &spec)).await?;
     // A restore that is still running does copy the data.

@@ -12,7 +12,7 @@ use stor_api::objects::{Controller, ControllerRole, JoinTokenSpec, MemberRole};
 use super::subprocess::{self, LocalController};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 use crate::{duration, parse};
 
 /// Arguments of `controller add`.
@@ -92,8 +92,8 @@ pub(super) async fn add(context: &Context, args: AddArgs) -> Result<(), Failure>
             let all = context.client.controllers().await?;
             let found = all.iter().find(|controller| controller.name == name);
             Ok(match found {
-                Some(controller) if controller.role != ControllerRole::Learner => PollResult::Done(()),
-                _ => PollResult::Pending("not a voting member yet".to_owned(), None),
+                Some(controller) if controller.role != ControllerRole::Learner => GoalState::Done(()),
+                _ => GoalState::Pending("not a voting member yet".to_owned(), None),
             })
         })
         .await?;

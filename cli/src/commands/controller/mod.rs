@@ -10,7 +10,7 @@ use crate::error::Failure;
 use crate::output::Done;
 use crate::output::table::{Cell, Column, Table, Tone};
 use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 mod add;
 mod backup;
@@ -110,10 +110,10 @@ pub(crate) async fn run(context: &Context, verb: ControllerVerb) -> Result<(), F
                     let all = client.controllers().await?;
                     let leader = all.iter().find(|c| c.role == ControllerRole::Leader);
                     if leader.is_some_and(|c| c.name == name) {
-                        return Ok(PollResult::Done(()));
+                        return Ok(GoalState::Done(()));
                     }
                     let current = leader.map_or("not elected yet", |c| c.name.as_str());
-                    Ok(PollResult::Pending(format!("the leader is {current}"), None))
+                    Ok(GoalState::Pending(format!("the leader is {current}"), None))
                 })
                 .await?;
             }

@@ -8,7 +8,7 @@ use stor_api::objects::Authority;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::Done;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Arguments of `controller rotate-authority`.
 #[derive(Debug, Args)]
@@ -48,9 +48,9 @@ async fn wait_for_certificates(context: &Context) -> Result<(), Failure> {
     wait::until(context, "certificate update", async || {
         let ca = context.client.authority().await?;
         if ca.behind.is_empty() {
-            return Ok(PollResult::Done(()));
+            return Ok(GoalState::Done(()));
         }
-        Ok(PollResult::Pending(pending_members(&ca), None))
+        Ok(GoalState::Pending(pending_members(&ca), None))
     })
     .await
     .map_err(|failure| {

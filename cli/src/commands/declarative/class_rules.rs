@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_input::settings::{Kind, PLACEMENT};
+use stor_client::settings::{Kind, PLACEMENT};
 
 use super::object::{Object, Objects, all, find};
 

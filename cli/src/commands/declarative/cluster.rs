@@ -1,54 +1,23 @@
 //! The configuration that a cluster has, and its dump.
 
 use serde_json::Value;
-use stor_api::calls::{Call, Method};
+use stor_api::calls::Call;
+use stor_api::client::Error;
 use stor_api::name::linstor::DRBD_NAME_PROPERTY;
-use stor_api::objects::is_linstor_definition;
-use stor_input::settings::{Kind, Rule};
+use stor_api::objects::{Page, is_linstor_definition};
+use stor_api::reads::{self, Filter};
+use stor_client::settings::{Kind, Values, at, entries};
 
-use super::object::{Object, Objects, all, inherited, is_internal};
-use super::value::{self, entries};
+use super::object::{Object, Objects, all, inherited};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 
-/// Maximum number of pages in a list.
-const MAX_PAGES: usize = 10_000;
 const LINSTOR: &str = "managed through LINSTOR's API";
-
-pub(super) async fn get(context: &Context, path: &str) -> Result<Value, Failure> {
-    Ok(context
-        .client
-        .send(Call::to_path(Method::GET, path).returning())
-        .await?)
-}
-
-/// The value at a path such as `limits/iops`, or null.
-pub(super) fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
-    path.split('/')
-        .try_fold(value, |value, key| value.get(key))
-        .unwrap_or(&Value::Null)
-}
-
-async fn list(context: &Context, collection: &str) -> Result<Vec<Value>, Failure> {
-    let (mut items, mut path) = (Vec::new(), format!("/{collection}"));
-    for _ in 0..MAX_PAGES {
-        let mut page = get(context, &path).await?;
-        if let Some(Value::Array(found)) = page.get_mut("items") {
-            items.append(found);
-        }
-        let Some(next) = at(&page, "next").as_str() else {
-            return Ok(items);
-        };
-        let next = percent_encoding::utf8_percent_encode(next, percent_encoding::NON_ALPHANUMERIC);
-        path = format!("/{collection}?after={next}");
-    }
-    Err(Failure::failed(format!("the list of {collection} does not end")))
-}
 
 pub(super) async fn read(context: &Context) -> Result<Objects, Failure> {
     let mut objects = Objects::new();
     for kind in Kind::ALL {
-        for item in list(context, kind.section()).await? {
+        for item in context.client.list(kind.list()).await? {
             if kind == Kind::Volume && at(&item, "rules").is_null() {
                 return Err(Failure::new(
                     Exit::Conflict,
@@ -61,11 +30,10 @@ pub(super) async fn read(context: &Context) -> Result<Objects, Failure> {
         }
     }
     // A LINSTOR volume that was never attached has only its annotation.
-    let mut annotations = list(context, "annotations/volume").await?;
-    annotations.retain(|one| is_linstor_definition(at(one, "value")));
+    let mut annotations = context.client.annotations("volume").await?;
+    annotations.retain(|one| is_linstor_definition(&one.value));
     for annotation in annotations {
-        let name = at(&annotation, "name").as_str().unwrap_or_default();
-        if let Some(volume) = objects.get_mut(&(Kind::Volume, name.to_owned())) {
+        if let Some(volume) = objects.get_mut(&(Kind::Volume, annotation.name)) {
             volume.excluded = Some(LINSTOR);
         }
     }
@@ -75,29 +43,32 @@ pub(super) async fn read(context: &Context) -> Result<Objects, Failure> {
 /// The objects that no file can declare, as far as the caller may list them: a noun and a count for each kind.
 pub(super) async fn undeclarable(context: &Context) -> Result<Vec<(&'static str, usize)>, Failure> {
     let mut counts = Vec::new();
-    for (noun, path) in [
-        ("targets", "targets"),
-        ("mirrors", "mirrors"),
-        ("mirror groups", "mirror-groups"),
-        ("webhooks", "webhooks"),
-        ("tokens", "tokens"),
-        ("volumes in the trash", "trash"),
-    ] {
-        counts.push((noun, visible(list(context, path).await)?.len()));
+    let lists: [(_, Call<Page<Value>>); _] = [
+        ("targets", reads::targets().returning()),
+        ("mirrors", reads::mirrors().returning()),
+        ("mirror groups", reads::mirror_groups().returning()),
+        ("webhooks", reads::webhooks().returning()),
+        ("tokens", reads::tokens().returning()),
+        (
+            "volumes in the trash",
+            reads::deleted_volumes(&Filter::default()).returning(),
+        ),
+    ];
+    for (noun, list) in lists {
+        counts.push((noun, visible(context.client.list(list).await)?.len()));
     }
-    let provider = visible(get(context, "/oidc").await)?;
+    let provider = visible(context.client.oidc().await)?;
     counts.push(("OpenID providers", usize::from(!provider.is_null())));
     counts.retain(|(_, count)| *count > 0);
     Ok(counts)
 }
 
 /// Takes what the caller may not read, and an OpenID provider that is not set, for empty.
-fn visible<T: Default>(result: Result<T, Failure>) -> Result<T, Failure> {
+fn visible<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
     match result {
-        Err(failure)
-            if failure
-                .problem
-                .as_ref()
+        Err(error)
+            if error
+                .problem()
                 .is_some_and(|problem| matches!(problem.status, 403 | 404)) =>
         {
             Ok(T::default())
@@ -108,38 +79,7 @@ fn visible<T: Default>(result: Result<T, Failure>) -> Result<T, Failure> {
 
 /// Extracts the settings from an object of the API.
 pub(super) fn convert(kind: Kind, item: &Value) -> Object {
-    let mut object = Object::new(kind);
-    let is_file_pool = at(item, "kind") == "file";
-    for field in kind.settings().iter().filter(|field| field.rule != Rule::Local) {
-        let mut value = match (kind, field.name) {
-            (Kind::Pool, "dir") if !is_file_pool => Value::Null,
-            (Kind::Pool, "lvm_thin") if !is_file_pool => at(item, "dir").clone(),
-            (Kind::Volume, "size") if at(item, "growing_to_bytes").is_u64() => {
-                at(item, "growing_to_bytes").clone()
-            }
-            (Kind::Volume, "replicas") => replica_count(item).into(),
-            (Kind::Volume, "checksums") if at(item, "checksums/state") == "off" => "off".into(),
-            (Kind::Volume, "checksums") => "on".into(),
-            _ => at(item, field.path).clone(),
-        };
-        match &mut value {
-            Value::Null => value = field.default_value(),
-            Value::Object(map) if field.name == "properties" => map.retain(|key, _| !is_internal(key)),
-            Value::Array(items) => {
-                items.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
-                items.dedup();
-            }
-            _ => {}
-        }
-        if matches!(
-            (kind, field.name),
-            (Kind::Node, "properties") | (Kind::Schedule, "selector")
-        ) && let Ok(stored) = serde_json::from_value(value.clone())
-        {
-            value = serde_json::json!(stor_input::property::escape(stored));
-        }
-        object.values.insert(field.name, value);
-    }
+    let mut object = Object::new(Values::of(kind, item));
     let has_property = |prefix: &str| {
         let mut properties = at(item, "properties").as_object().into_iter().flatten();
         properties.any(|(key, _)| key.starts_with(prefix))
@@ -163,16 +103,6 @@ pub(super) fn convert(kind: Kind, item: &Value) -> Object {
     object
 }
 
-/// The number of replicas that remain when the running moves and removals have ended.
-fn replica_count(volume: &Value) -> usize {
-    let replicas = at(volume, "replicas").as_array().into_iter().flatten();
-    let staying: Vec<_> = replicas
-        .filter(|one| at(one, "leaving") != true && at(one, "state") != "deleting")
-        .collect();
-    let is_replaced = |old: &Value| staying.iter().any(|new| at(new, "replaces") == at(old, "id"));
-    staying.iter().filter(|one| !is_replaced(one)).count()
-}
-
 /// Writes sorted YAML without the values that a new object gets anyway.
 pub(super) fn dump(objects: &Objects) -> String {
     let mut lines = Vec::new();
@@ -194,7 +124,7 @@ pub(super) fn dump(objects: &Objects) -> String {
                     lines.extend(entries(value).iter().map(|entry| format!("      {entry}")));
                 } else {
                     let mark = if name == "name" { '-' } else { ' ' };
-                    lines.push(format!("  {mark} {name}: {}", value::show(field.ty, value)));
+                    lines.push(format!("  {mark} {name}: {}", field.ty.show(value)));
                 }
             }
         }

@@ -7,20 +7,27 @@ use std::time::Instant;
 
 use serde_json::Value;
 use stor_api::objects::{self, ConsequenceKind, SCHEDULE_PROPERTY};
-use stor_input::settings::{Kind, PLACEMENT};
+use stor_api::reads;
+use stor_client::settings::{Kind, PLACEMENT, Request, Values, at};
+use stor_client::{pool, volume};
 use stor_input::text::printable;
 
 use super::allowed::Allowed;
-use super::cluster::{self, at};
 use super::files::MAX_ERRORS;
 use super::object::{Object, Objects, find};
 use super::plan::{Change, Plan};
-use super::requests::{self, Request};
 use super::secrets;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::{self, Format};
-use crate::wait::{self, PollResult};
+use crate::wait;
+
+/// A request of a change.
+pub(super) struct Step {
+    request: Request,
+    /// Its consequences depend on earlier changes, so it is planned again before it is sent.
+    is_unplanned: bool,
+}
 
 fn refused(exit: Exit, errors: &[String]) -> Failure {
     Failure::new(exit, "cannot apply the configuration; nothing was changed")
@@ -87,12 +94,20 @@ pub(super) async fn prepare(
     plan: &Plan<'_>,
     allowed: &Allowed,
     progress: &mut Progress,
-) -> Result<Vec<Vec<Request>>, Failure> {
+) -> Result<Vec<Vec<Step>>, Failure> {
     refuse_any(&plan.refusals)?;
     let (mut prepared, mut errors) = (Vec::new(), Vec::new());
     for change in &plan.changes {
         match secrets::of(change) {
-            Ok(secrets) => prepared.push(requests::of(change, &plan.result, secrets)),
+            Ok(secrets) => {
+                let step = |request| Step {
+                    request,
+                    is_unplanned: false,
+                };
+                prepared.push(Vec::from_iter(
+                    change.requests(&plan.result, secrets).into_iter().map(step),
+                ));
+            }
             Err(error) => errors.push(error),
         }
     }
@@ -113,7 +128,7 @@ pub(super) async fn prepare(
         let awaits = |kind| awaited.iter().any(|reference| reference.1 == kind);
         let is_new = change.current.is_none();
         for (index, original) in requests.iter_mut().enumerate() {
-            let mut request = original.clone();
+            let mut request = original.request.clone();
             if let (true, Kind::Volume, Value::Object(body)) =
                 (is_new && index == 0, after.kind, &mut request.body)
             {
@@ -223,7 +238,7 @@ fn locate(mut failure: Failure, object: &Object, field: &str, outcome: &str) -> 
 pub(super) async fn run(
     context: &Context,
     plan: &Plan<'_>,
-    prepared: &[Vec<Request>],
+    prepared: &[Vec<Step>],
     allowed: &Allowed,
     progress: &mut Progress,
 ) -> Result<(), Failure> {
@@ -231,12 +246,19 @@ pub(super) async fn run(
     // A volume and a schedule can name each other, so volumes join their schedules in a second round.
     for is_joining in [false, true] {
         for (position, (change, requests)) in plan.changes.iter().zip(prepared).enumerate() {
-            for (index, request) in requests.iter().enumerate() {
+            for (
+                index,
+                Step {
+                    request,
+                    is_unplanned,
+                },
+            ) in requests.iter().enumerate()
+            {
                 if joins_schedule(change, request) != is_joining {
                     continue;
                 }
                 let sent = async {
-                    if request.is_unplanned {
+                    if *is_unplanned {
                         let planned = context.client.send(request.call().dry_run()).await?;
                         let refusals =
                             progress.review(context, allowed, (change.wanted, request.field), &planned);
@@ -270,17 +292,17 @@ async fn send(
     request: &Request,
     is_first: bool,
 ) -> Result<(), Failure> {
-    let (kind, path) = (change.wanted.kind, change.wanted.path());
+    let kind = change.wanted.kind;
     // The plan may be minutes old, and what it took for an increase must not have become a decrease.
     if let Some(current) = change.current.filter(|_| is_first)
-        && cluster::convert(kind, &cluster::get(context, &path).await?).values != current.values
+        && Values::of(kind, &context.client.send(current.read()).await?) != current.settings
     {
         return Err(Failure::new(
             Exit::Conflict,
             "another client has changed it meanwhile",
         ));
     }
-    let response: Value = context.client.send(request.call().returning()).await?;
+    let response = context.client.send(request.call()).await?;
     if let Some(warning) = at(&response, "warning").as_str() {
         output::note(&format!("warning: {}: {}", change.wanted, printable(warning)));
     }
@@ -313,23 +335,18 @@ pub(super) async fn settle_existing(
 }
 
 async fn settle(context: &Context, wanted: &Object) -> Result<(), Failure> {
-    let path = wanted.path();
     let mut context = context.clone();
     context.deadline = Instant::now() + context.timeout;
-    wait::until(&context, &wanted.to_string(), async || {
-        let object = cluster::get(&context, &path).await?;
-        let text = |key| at(&object, key).as_str().unwrap_or_default();
-        match text("state") {
-            "failed" => Err(
-                Failure::failed(format!("it has failed: {}{}", text("error"), text("reason")))
-                    .help("`storctl status` shows the remedy"),
-            ),
-            state @ ("pending" | "offline" | "creating") => Ok(PollResult::Pending(state.to_owned(), None)),
-            _ if at(&object, "growing_to_bytes").is_u64() => {
-                Ok(PollResult::Pending("growing".to_owned(), None))
-            }
-            _ => Ok(PollResult::Done(())),
-        }
-    })
-    .await
+    let (name, operation) = (wanted.text("name"), wanted.to_string());
+    if wanted.kind == Kind::Pool {
+        let poll = async || Ok(pool::ready(context.client.pool(name, wanted.text("node")).await?));
+        return wait::until(&context, &operation, poll).await.map(drop);
+    }
+    let settled = |found| {
+        let resized = |volume| volume::resized(name, wanted.number("size"), Some(volume));
+        volume::created(name, found).and_then(resized)
+    };
+    wait::until_read(&context, &operation, reads::volume(name), settled)
+        .await
+        .map(drop)
 }

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 
 use stor_api::objects::{KEEP_DELETED_PROPERTY, LOCALITY_PROPERTY, Locality};
 use stor_backup::{Credentials, Settings};
-use stor_input::settings::{Kind, Omitted};
+use stor_client::settings::{Kind, Omitted, Values, is_internal, misspelled_setting};
 use stor_input::yaml::{self, Content, Node};
 use stor_input::{duration, text};
 
-use super::object::{Object, Objects, is_internal};
-use super::value;
+use super::object::{Object, Objects};
 use crate::error::{Exit, Failure};
 use crate::output::note;
 
@@ -156,7 +155,7 @@ impl Loader {
         let Content::Map(entries) = &node.content else {
             return self.error(node.line, &format!("a {noun} must be a mapping with a name"));
         };
-        let mut object = Object::new(kind);
+        let mut object = Object::new(Values::new(kind));
         object.file.clone_from(&self.file);
         for (key, value) in entries.iter() {
             let Some(field) = kind.settings().iter().find(|field| field.name == key.trim()) else {
@@ -170,8 +169,8 @@ impl Loader {
             if object.lines.insert(field.name, value.line).is_some() {
                 self.error(value.line, &format!("{} is given twice", field.name));
             }
-            match value::parse(field.ty, &value.content) {
-                Ok(parsed) => drop(object.values.insert(field.name, parsed)),
+            match field.ty.parse_yaml(&value.content) {
+                Ok(parsed) => drop(object.settings.values.insert(field.name, parsed)),
                 Err(error) => self.error(value.line, &format!("{key}: {error}")),
             }
         }
@@ -181,7 +180,7 @@ impl Loader {
             .filter(|field| !object.lines.contains_key(field.name))
         {
             match field.omitted {
-                Omitted::Default => drop(object.values.insert(field.name, field.default_value())),
+                Omitted::Default => drop(object.settings.values.insert(field.name, field.default_value())),
                 Omitted::Kept => {}
                 Omitted::Error => self.error(node.line, &format!("a {noun} needs the field {}", field.name)),
             }
@@ -214,12 +213,12 @@ fn normalize(object: &mut Object) -> Result<(), String> {
             if given(object, "encrypted") && !object.has("encrypted") {
                 return Err(object.error("encrypted", &format!("it has a {secret}, but encrypted is false")));
             }
-            object.values.insert("encrypted", true.into());
+            object.settings.values.insert("encrypted", true.into());
         }
     }
     let mut properties = object.get("properties").as_object().into_iter().flatten();
     if let Some((key, _)) = properties.find(|(key, _)| is_internal(key)) {
-        let meant = super::object::misspelled_setting(key);
+        let meant = misspelled_setting(key);
         let remedy = meant.map_or_else(
             || "remove it".to_owned(),
             |meant| format!("did you mean {meant}?"),
@@ -250,6 +249,7 @@ fn normalize_properties(object: &mut Object, field: &'static str) -> Result<(), 
     let normal =
         stor_input::property::normalize(&given).map_err(|error| object.error(field, &error.to_string()))?;
     object
+        .settings
         .values
         .insert(field, serde_json::json!(stor_input::property::escape(normal)));
     Ok(())
@@ -284,10 +284,13 @@ fn normalize_remote(remote: &mut Object) -> Result<(), String> {
         ("endpoint", normal.endpoint),
         ("proxy", normal.proxy),
     ] {
-        remote.values.insert(field, value.unwrap_or_default().into());
+        remote
+            .settings
+            .values
+            .insert(field, value.unwrap_or_default().into());
     }
     if remote.has("proxy_file") && !remote.has("proxy") {
-        remote.values.remove("proxy");
+        remote.settings.values.remove("proxy");
     }
     Ok(())
 }

@@ -10,18 +10,16 @@ mod execute;
 mod files;
 mod object;
 mod plan;
-mod requests;
 mod secrets;
 #[cfg(test)]
 mod tests;
-mod value;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
 use serde_json::{Value, json};
-use stor_input::settings::Rule;
+use stor_client::settings::Rule;
 use stor_input::text::printable;
 
 use crate::context::Context;

@@ -1,12 +1,13 @@
-//! The settings of an object, in one form for files and for the cluster.
+//! An object of a file or of the cluster: its settings, where it is declared, and what it refers to.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Deref;
 use std::path::PathBuf;
 
 use serde_json::Value;
-use stor_api::objects::{KEEP_DELETED_PROPERTY, LOCALITY_PROPERTY, SCHEDULE_PROPERTY};
-use stor_input::settings::{Kind, Setting};
+use stor_api::objects::SCHEDULE_PROPERTY;
+use stor_client::settings::{Kind, Setting, Values};
 
 /// Objects by kind and [`Object::id`].
 pub(super) type Objects = BTreeMap<(Kind, String), Object>;
@@ -14,9 +15,7 @@ pub(super) type Objects = BTreeMap<(Kind, String), Object>;
 /// An object in a file or in the cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Object {
-    pub(super) kind: Kind,
-    /// By field name. A file has no entry for an omitted field whose value is kept.
-    pub(super) values: BTreeMap<&'static str, Value>,
+    pub(super) settings: Values,
     /// The file that declares the object.
     pub(super) file: PathBuf,
     /// The lines of the fields that the file gives.
@@ -30,10 +29,9 @@ pub(super) struct Object {
 }
 
 impl Object {
-    pub(super) fn new(kind: Kind) -> Self {
+    pub(super) fn new(settings: Values) -> Self {
         Self {
-            kind,
-            values: BTreeMap::new(),
+            settings,
             file: PathBuf::new(),
             lines: BTreeMap::new(),
             excluded: None,
@@ -42,52 +40,8 @@ impl Object {
         }
     }
 
-    pub(super) fn get(&self, field: &str) -> &Value {
-        self.values.get(field).unwrap_or(&Value::Null)
-    }
-
-    pub(super) fn text(&self, field: &str) -> &str {
-        self.get(field).as_str().unwrap_or_default()
-    }
-
-    pub(super) fn number(&self, field: &str) -> u64 {
-        self.get(field).as_u64().unwrap_or_default()
-    }
-
-    /// The items of a list, or a text that is not empty.
-    pub(super) fn texts(&self, field: &str) -> Vec<&str> {
-        match self.get(field) {
-            Value::Array(items) => items.iter().filter_map(Value::as_str).collect(),
-            Value::String(text) if !text.is_empty() => vec![text],
-            _ => Vec::new(),
-        }
-    }
-
-    pub(super) fn property(&self, key: &str) -> Option<&str> {
-        self.get("properties").get(key)?.as_str()
-    }
-
-    /// Whether a field has a value other than its default.
-    pub(super) fn has(&self, name: &str) -> bool {
-        let is_default = |field: &Setting| field.name == name && field.default_value() == *self.get(name);
-        self.values.contains_key(name) && !self.kind.settings().iter().any(is_default)
-    }
-
-    /// The name, or `POOL@NODE`.
-    pub(super) fn id(&self) -> String {
-        match self.kind {
-            Kind::Pool => format!("{}@{}", self.text("name"), self.text("node")),
-            _ => self.text("name").to_owned(),
-        }
-    }
-
     pub(super) fn key(&self) -> (Kind, String) {
         (self.kind, self.id())
-    }
-
-    /// The path in the API. The names of existing objects need no escaping.
-    pub(super) fn path(&self) -> String {
-        format!("/{}/{}", self.kind.section(), self.id().replace('@', "/nodes/"))
     }
 
     /// `FILE:LINE` of a field, or of the name if the file omits the field.
@@ -121,6 +75,14 @@ impl Object {
     }
 }
 
+impl Deref for Object {
+    type Target = Values;
+
+    fn deref(&self) -> &Values {
+        &self.settings
+    }
+}
+
 impl fmt::Display for Object {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {:.260}", self.kind.noun(), self.id())
@@ -143,20 +105,4 @@ pub(super) fn inherited(objects: &Objects, volume: &Object, name: &str) -> Value
     }
     let field = Kind::Class.settings().iter().find(|field| field.name == name);
     field.map_or_default(Setting::default_value)
-}
-
-/// The properties under `stor/` that users set.
-const SETTINGS: [&str; 3] = [SCHEDULE_PROPERTY, LOCALITY_PROPERTY, KEEP_DELETED_PROPERTY];
-
-/// Whether Stor's own programs maintain a property.
-pub(super) fn is_internal(key: &str) -> bool {
-    (key.starts_with("stor/") || key.starts_with("kubernetes/")) && !SETTINGS.contains(&key)
-}
-
-/// The setting that a reserved key differs from only in case or punctuation.
-pub(super) fn misspelled_setting(key: &str) -> Option<&'static str> {
-    let letters = |text: &str| text.to_lowercase().replace(['-', '_', '.'], "");
-    SETTINGS
-        .into_iter()
-        .find(|setting| letters(setting) == letters(key))
 }

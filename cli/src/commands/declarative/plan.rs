@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use stor_api::objects::{ConsequenceKind, SCHEDULE_PROPERTY};
 use stor_api::size::MIN_PLAUSIBLE_BANDWIDTH;
-use stor_input::settings::{Kind, PLACEMENT, Rule, Setting};
+use stor_client::settings::{self, Kind, PLACEMENT, Request, Rule, Setting, is_internal};
 
 use super::allowed::Allowed;
-use super::object::{Object, Objects, all, find, inherited, is_internal};
-use super::{class_rules, value};
+use super::class_rules;
+use super::object::{Object, Objects, all, find, inherited};
 
 /// An object to create or update.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl<'a> Plan<'a> {
                 continue;
             }
             let mut after = current.unwrap_or(wanted).clone();
-            after.values.extend(wanted.values.clone());
+            after.settings.values.extend(wanted.values.clone());
             // A new class replaces the rules that an existing volume had. Classes are already in the result.
             if wanted.kind == Kind::Volume && (current.is_none() || change.has("class")) {
                 for field in PLACEMENT
@@ -74,7 +74,10 @@ impl<'a> Plan<'a> {
                     .chain(["replicas"])
                     .filter(|field| !wanted.has(field))
                 {
-                    after.values.insert(field, inherited(&result, wanted, field));
+                    after
+                        .settings
+                        .values
+                        .insert(field, inherited(&result, wanted, field));
                 }
             }
             result.insert(key.clone(), after);
@@ -119,6 +122,16 @@ fn differs(field: &Setting, wanted: &Object, current: Option<&Object>) -> bool {
 }
 
 impl Change<'_> {
+    /// The API requests, in order. `result` is the cluster after all changes.
+    pub(super) fn requests(&self, result: &Objects, secrets: Map<String, Value>) -> Vec<Request> {
+        let change = settings::Change {
+            wanted: self.wanted,
+            current: self.current.map(|current| &current.settings),
+            fields: &self.fields,
+        };
+        change.requests(secrets, &inherited(result, self.wanted, "replicas"))
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         self.fields.iter().any(|field| field.name == name)
     }
@@ -181,10 +194,7 @@ impl Change<'_> {
         }
         for field in &self.fields {
             let name = field.name;
-            let (old, new) = (
-                value::show(field.ty, current.get(name)),
-                value::show(field.ty, wanted.get(name)),
-            );
+            let (old, new) = (field.ty.show(current.get(name)), field.ty.show(wanted.get(name)));
             if field.rule == Rule::Fixed {
                 refuse(
                     name,
@@ -295,8 +305,8 @@ impl Change<'_> {
     /// One indented line for each field.
     pub(super) fn describe_fields(&self) -> String {
         let line = |Setting { name, ty, .. }: &Setting| {
-            let new = value::show(*ty, self.wanted.get(name));
-            match self.current.map(|current| value::show(*ty, current.get(name))) {
+            let new = ty.show(self.wanted.get(name));
+            match self.current.map(|current| ty.show(current.get(name))) {
                 Some(old) if old == new => format!("    {name}: {new}, with its present rules\n"),
                 Some(old) => format!("    {name}: {old} -> {new}\n"),
                 None => format!("    {name}: {new}\n"),

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
+use stor_client::settings::Kind;
 use stor_encryption::{DataKey, Passphrase};
-use stor_input::settings::Kind;
 use stor_input::{credentials, text};
 
 use super::object::Object;

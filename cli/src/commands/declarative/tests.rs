@@ -1,12 +1,12 @@
 use std::path::Path;
 
 use serde_json::{Map, Value, json};
-use stor_input::settings::{Kind, Omitted, Setting, Type};
+use stor_client::settings::{Kind, Omitted, Setting, Type};
 
 use super::files::Loader;
 use super::object::Objects;
 use super::plan::Plan;
-use super::{cluster, requests, secrets};
+use super::{cluster, secrets};
 
 const MANUAL: &str = include_str!("../../../../docs/admin/declarative.md");
 const CLUSTER: &str = "
@@ -173,7 +173,7 @@ fn a_minimum_goes_with_the_replicas_of_a_new_class() {
     );
     let current = objects(CLUSTER);
     let plan = plan_of(&wanted, &current);
-    let requests = requests::of(&plan.changes[1], &plan.result, Map::new());
+    let requests = plan.changes[1].requests(&plan.result, Map::new());
     assert_eq!(requests[1].body, json!({"replicas": 3, "min_in_sync": 3}));
 }
 
@@ -192,10 +192,16 @@ fn field_schema(kind: Kind, field: &Setting) -> Value {
         Type::Flag | Type::Switch => json!({"enum": [true, false, "on", "off", "yes", "no"]}),
         Type::Count(min, max) => json!({"type": "integer", "minimum": min, "maximum": max}),
         Type::Factor => json!({"type": "number", "minimum": 1, "maximum": 1000}),
-        Type::Size | Type::VolumeSize | Type::SectorSize | Type::Rate | Type::Millis | Type::KeepDeleted => {
+        Type::Size
+        | Type::VolumeSize
+        | Type::SectorSize
+        | Type::Rate
+        | Type::Millis
+        | Type::KeepDeleted
+        | Type::Days => {
             json!({"type": ["string", "integer"]})
         }
-        Type::Set => json!({"type": "array", "items": {"type": "string"}}),
+        Type::Set(_) => json!({"type": "array", "items": {"type": "string"}}),
         Type::Properties => {
             json!({"type": "object", "additionalProperties": {"type": ["string", "number", "boolean"]}})
         }

@@ -10,7 +10,7 @@ use crate::error::Failure;
 use crate::existing::IfExists;
 use crate::output::{Done, note};
 use crate::wait::volume::wait_until_created;
-use crate::wait::{PollResult, until};
+use crate::wait::{GoalState, until};
 
 pub(super) async fn create(
     context: &Context,
@@ -50,7 +50,7 @@ pub(super) async fn create(
 }
 
 /// Checks whether every member has a volume.
-async fn poll_members(context: &Context, created: &MirrorGroup) -> Result<PollResult<MirrorGroup>, Failure> {
+async fn poll_members(context: &Context, created: &MirrorGroup) -> Result<GoalState<MirrorGroup>, Failure> {
     let (name, all) = (&created.name, context.client.mirror_groups().await?);
     let group = all.into_iter().find(|one| one.id == created.id);
     let group = group.ok_or_else(|| Failure::failed(format!("mirror group {name} was deleted")))?;
@@ -71,8 +71,8 @@ async fn poll_members(context: &Context, created: &MirrorGroup) -> Result<PollRe
         );
     }
     Ok(match group.members.iter().find(|one| !one.exists) {
-        Some(member) => PollResult::Pending(format!("{} has no standby yet", member.name), None),
-        None => PollResult::Done(group),
+        Some(member) => GoalState::Pending(format!("{} has no standby yet", member.name), None),
+        None => GoalState::Done(group),
     })
 }
 

@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::duration::seconds;
 use crate::error::{Exit, Failure};
 use crate::output::progress::Progress;
-use crate::wait::{Backoff, through_outage};
+use crate::wait::{Poller, through_outage};
 
 /// The states through which a command takes a mirror. Any other state means that the command was superseded.
 pub(super) struct Transition {
@@ -57,7 +57,7 @@ pub(super) async fn finish(
         all => format!("{} of {} volumes", transition.name, all.len()),
     };
     let mut progress = Progress::new(context.out.format, &operation);
-    let (mut backoff, mut jobs) = (Backoff::default(), Vec::new());
+    let (mut poller, mut jobs) = (Poller::endless(), Vec::new());
     let (mut furthest, mut advanced) = (BTreeMap::new(), Instant::now());
     while let Some(pending) = mirrors.iter().find(|one| transition.through.contains(&one.state)) {
         for mirror in &*mirrors {
@@ -81,7 +81,7 @@ pub(super) async fn finish(
                 .help("it continues in the background; repeat the command to wait again"));
         }
         progress.update_jobs(&jobs, &status(pending, &jobs));
-        backoff.sleep().await;
+        poller.pause().await;
         let report = |cause: &str| progress.update_jobs(&jobs, &format!("{cause}; retrying"));
         let (mut current, current_jobs) =
             through_outage(report, async || observe(&context.client, mirrors).await)

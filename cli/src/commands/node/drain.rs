@@ -8,7 +8,7 @@ use stor_api::objects::{Node, PoolState, Replica, Snapshot, SnapshotCopy, Snapsh
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::preview_steps;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// The way a node is evacuated.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,11 +74,11 @@ async fn wait_until_evacuated(context: &Context, name: &str, mode: Evacuation) -
         };
         let remaining = context.client.replicas(&filter).await?;
         if !remaining.is_empty() {
-            return Ok(PollResult::Pending(describe_remaining_replicas(&remaining), None));
+            return Ok(GoalState::Pending(describe_remaining_replicas(&remaining), None));
         }
         let targets = context.client.targets_matching(&filter).await?;
         if let Some(target) = targets.first() {
-            return Ok(PollResult::Pending(
+            return Ok(GoalState::Pending(
                 format!("target {} remaining: {}", target.name, target.state.word()),
                 None,
             ));
@@ -90,9 +90,9 @@ async fn wait_until_evacuated(context: &Context, name: &str, mode: Evacuation) -
             Evacuation::Drain => snapshots_to_wait_for(context, name, &filter).await?,
         };
         if copies.is_empty() {
-            return Ok(PollResult::Done(()));
+            return Ok(GoalState::Done(()));
         }
-        Ok(PollResult::Pending(describe_remaining_snapshots(&copies), None))
+        Ok(GoalState::Pending(describe_remaining_snapshots(&copies), None))
     })
     .await;
     match result {

@@ -6,7 +6,7 @@ use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Maximum number of obstacles in a message. The JSON output has all.
 const MAX_LISTED: usize = 10;
@@ -28,9 +28,9 @@ pub(super) async fn run(context: &Context, args: StopArgs) -> Result<(), Failure
     let waited = wait::until(context, &operation, || async {
         let check = context.client.ok_to_stop(name).await?;
         Ok(if check.ok || !args.wait {
-            PollResult::Done(check)
+            GoalState::Done(check)
         } else {
-            PollResult::Pending(describe(&check), None)
+            GoalState::Pending(describe(&check), None)
         })
     });
     let check = waited.await.map_err(|failure| match failure.exit {

@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::note;
 use crate::output::table::{Column, Table};
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Lists the orphans, or removes them if `remove` is set.
 pub(super) async fn run(context: &Context, node: Option<String>, remove: bool) -> Result<(), Failure> {
@@ -111,7 +111,7 @@ async fn poll_removal(
     context: &Context,
     filter: &Filter,
     requested: &[Orphan],
-) -> Result<PollResult<Vec<String>>, Failure> {
+) -> Result<GoalState<Vec<String>>, Failure> {
     let remaining = context.client.orphans(filter).await?;
     let pools = context.client.pools().await?;
     let mut failed = Vec::new();
@@ -128,7 +128,7 @@ async fn poll_removal(
             .iter()
             .any(|candidate| (&candidate.node, &candidate.name) == (node, pool) && candidate.checked)
         {
-            return Ok(PollResult::Pending(
+            return Ok(GoalState::Pending(
                 format!("cannot scan pool {pool} on {node}"),
                 None,
             ));
@@ -141,10 +141,10 @@ async fn poll_removal(
             Some(current) if current.refusals > *refusals => {
                 failed.push(format!("{name} in {pool} on {node}: {}", current.error));
             }
-            Some(_) => return Ok(PollResult::Pending(format!("{name} is not removed yet"), None)),
+            Some(_) => return Ok(GoalState::Pending(format!("{name} is not removed yet"), None)),
         }
     }
-    Ok(PollResult::Done(failed))
+    Ok(GoalState::Done(failed))
 }
 
 /// Fails if any pool was not scanned, because such a pool may contain orphans.

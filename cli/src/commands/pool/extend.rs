@@ -10,7 +10,7 @@ use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Arguments of `pool extend`.
 #[derive(Debug, Args)]
@@ -72,7 +72,7 @@ pub(super) async fn run(context: &Context, args: ExtendArgs) -> Result<(), Failu
 }
 
 /// Polls the extension that `requested` shows.
-async fn progress(context: &Context, requested: &Pool) -> Result<PollResult<Pool>, Failure> {
+async fn progress(context: &Context, requested: &Pool) -> Result<GoalState<Pool>, Failure> {
     let (name, node) = (&requested.name, &requested.node);
     let pool = context.client.pool(name, node).await?;
     let revision = requested.extension.as_ref().map(|extension| extension.revision);
@@ -91,8 +91,8 @@ async fn progress(context: &Context, requested: &Pool) -> Result<PollResult<Pool
         return Err(Failure::failed(format!("cannot extend pool {name} on {node}")).detail(error.as_str()));
     }
     Ok(match pool.state {
-        _ if !extension.running => PollResult::Done(pool),
-        PoolState::Offline => PollResult::Pending(format!("node {node} is offline"), None),
-        _ => PollResult::Pending("the node is extending the thin pool".to_owned(), None),
+        _ if !extension.running => GoalState::Done(pool),
+        PoolState::Offline => GoalState::Pending(format!("node {node} is offline"), None),
+        _ => GoalState::Pending("the node is extending the thin pool".to_owned(), None),
     })
 }

@@ -19,7 +19,7 @@ use crate::error::{Exit, Failure};
 use crate::output::Done;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Subcommands of `storctl pool`.
 #[derive(Debug, Subcommand)]
@@ -257,26 +257,12 @@ async fn wait_until_ready(context: &Context, spec: &PoolSpec, is_new: bool) -> R
     let operation = format!("creation of pool {} on {}", spec.name, spec.node);
     wait::until(context, &operation, || async {
         let pool = context.client.pool(&spec.name, &spec.node).await?;
-        match pool.state {
-            PoolState::Ready => Ok(PollResult::Done(pool)),
-            PoolState::Pending => Ok(PollResult::Pending(pending_reason(&pool), None)),
-            PoolState::Offline => Ok(PollResult::Pending(
-                format!("node {} is offline", spec.node),
-                None,
-            )),
-            PoolState::Failed => Err(handle_failed_pool(context, &pool, is_new).await),
+        if pool.state == PoolState::Failed {
+            return Err(handle_failed_pool(context, &pool, is_new).await);
         }
+        Ok(stor_client::pool::ready(pool))
     })
     .await
-}
-
-/// Says what the node is doing with a pool that it has not reported yet.
-fn pending_reason(pool: &Pool) -> String {
-    if pool.devices.is_empty() {
-        format!("the node is checking {}", pool.dir)
-    } else {
-        format!("the node is creating the thin pool {}", location(pool))
-    }
 }
 
 /// Builds the error for a pool that its node cannot use. If this command created the pool, it is deleted
@@ -338,16 +324,16 @@ async fn delete(context: &Context, name: &str, node: &str, force: bool) -> Resul
     };
     request.send().await?;
     if !context.no_wait {
-        wait::until(context, &format!("deletion of pool {name} on {node}"), || async {
-            match context.client.pool(name, node).await {
-                Err(Error::NotFound { .. }) => Ok(PollResult::Done(())),
-                Err(error) => Err(error.into()),
-                Ok(_) => Ok(PollResult::Pending(
-                    "the node is releasing the pool".to_owned(),
-                    None,
-                )),
-            }
-        })
+        let operation = format!("deletion of pool {name} on {node}");
+        wait::until_read(
+            context,
+            &operation,
+            stor_api::reads::pool(name, node),
+            |found| match found {
+                None => GoalState::Done(()),
+                Some(_) => GoalState::pending("", "the node is releasing the pool"),
+            },
+        )
         .await?;
     }
     context.out.done(

@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::error::Failure;
 use crate::output::preview_steps;
 use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Arguments of `pool replace`.
 #[derive(Debug, Args)]
@@ -121,12 +121,11 @@ async fn progress(
     name: &str,
     node: &str,
     lost: &BTreeSet<(String, u32)>,
-) -> Result<PollResult<Pool>, Failure> {
+) -> Result<GoalState<Pool>, Failure> {
     let pool = context.client.pool(name, node).await?;
     match pool.state {
         PoolState::Ready => {}
-        PoolState::Pending => return Ok(PollResult::Pending(super::pending_reason(&pool), None)),
-        PoolState::Offline => return Ok(PollResult::Pending(format!("node {node} is offline"), None)),
+        PoolState::Pending | PoolState::Offline => return Ok(stor_client::pool::ready(pool)),
         PoolState::Failed => {
             let title = format!("cannot use the new storage of pool {name} on {node}");
             return Err(Failure::failed(title).detail(pool.error.as_str()).help(
@@ -142,8 +141,8 @@ async fn progress(
     let mut remaining = context.client.replicas(&filter).await?;
     remaining.retain(|replica| lost.contains(&(replica.volume.clone(), replica.id)));
     Ok(match remaining.len() {
-        0 => PollResult::Done(pool),
-        count => PollResult::Pending(
+        0 => GoalState::Done(pool),
+        count => GoalState::Pending(
             format!("{count} of {} replicas left to rebuild", lost.len()),
             None,
         ),

@@ -16,7 +16,7 @@ use crate::commands::backup::warn_of_unverified;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::progress::Progress;
-use crate::wait::{Backoff, through_outage};
+use crate::wait::{Poller, through_outage};
 
 pub(super) async fn run(context: &Context, name: &str) -> Result<(), Failure> {
     let run = context.send(calls::run_schedule(name)).await?;
@@ -74,9 +74,9 @@ async fn wait(context: &Context, run: &ScheduleRun) -> Result<(), Failure> {
     let mut progress = Progress::new(context.out.format, &operation);
     let mut pending: BTreeSet<&String> = run.volumes.iter().collect();
     let mut failures = BTreeMap::new();
-    let mut backoff = Backoff::default();
+    let mut poller = Poller::endless();
     loop {
-        backoff.sleep().await;
+        poller.pause().await;
         let report = |cause: &str| progress.update(0, 0, &format!("{cause}; retrying"));
         let mut seen = through_outage(report, async || observe(&context.client, run).await)
             .await

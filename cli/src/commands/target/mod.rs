@@ -4,15 +4,16 @@ mod args;
 mod render;
 
 pub(crate) use args::TargetVerb;
-use stor_api::calls::{self, Call, Method};
-use stor_api::objects::{Event, Page, Target, TargetProtocol, TargetState};
+use stor_api::calls::{self};
+use stor_api::objects::{Target, TargetProtocol, TargetState};
+use stor_api::reads;
 
 use crate::change::Change;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::existing::found;
 use crate::output::{Done, note};
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Runs a `storctl target` subcommand.
 pub(crate) async fn run(context: &Context, verb: TargetVerb) -> Result<(), Failure> {
@@ -136,29 +137,21 @@ async fn send_and_wait(
         let is_listed =
             now.nodes.is_empty() || now.gateway.as_ref().is_some_and(|node| now.nodes.contains(node));
         Ok(match now.state {
-            TargetState::Serving if is_listed => PollResult::Done(now),
+            TargetState::Serving if is_listed => GoalState::Done(now),
             _ => pending(&now),
         })
     })
     .await
 }
 
-fn pending<T>(target: &Target) -> PollResult<T> {
-    let status = if target.reason.is_empty() {
-        target.state.word()
-    } else {
-        &target.reason
-    };
-    PollResult::Pending(status.to_owned(), None)
+fn pending<T>(target: &Target) -> GoalState<T> {
+    GoalState::pending(&target.reason, target.state.word())
 }
 
 /// An error with the target's last events, which outlive it.
 async fn failure(context: &Context, name: &str, title: String) -> Failure {
-    let path = format!("/events?newest_first=true&limit=2&object=target/{name}");
-    let events = context
-        .client
-        .send(Call::to_path(Method::GET, &path).returning::<Page<Event>>())
-        .await;
+    let events = reads::recent_events(Some(&format!("target/{name}")), 2);
+    let events = context.client.send(events).await;
     let messages: Vec<_> = events
         .into_iter()
         .flat_map(|page| page.items)
@@ -185,7 +178,7 @@ async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failur
     }
     wait::until(context, &format!("deletion of target {name}"), || async {
         let target = found(context.client.target(name).await)?;
-        Ok(target.as_ref().map_or(PollResult::Done(()), pending))
+        Ok(target.as_ref().map_or(GoalState::Done(()), pending))
     })
     .await?;
     context.out.done(

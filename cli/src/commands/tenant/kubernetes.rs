@@ -7,8 +7,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
-use stor_api::calls;
-use stor_api::objects::{Controller, TenantSpec, TokenRole, TokenSpec};
+use stor_api::calls::{self, Call};
+use stor_api::objects::{Controller, Tenant, TokenRole, TokenSpec};
 use stor_input::address::{self, PEER_PORT};
 
 use crate::context::Context;
@@ -53,7 +53,7 @@ enum Secret {
 pub(super) async fn print_values(
     context: &Context,
     tenant: &str,
-    new: Option<&TenantSpec>,
+    new: Option<Call<Tenant>>,
     secret_file: Option<&Path>,
 ) -> Result<(), Failure> {
     let client = &context.client;
@@ -72,8 +72,8 @@ pub(super) async fn print_values(
         networks: Vec::new(),
     };
     // The tokens of a tenant that does not exist yet cannot be planned.
-    let requests = match new {
-        Some(new) => vec![calls::create_tenant(new).dry_run()],
+    let requests = match &new {
+        Some(new) => vec![new.clone().dry_run()],
         None => vec![
             calls::create_token(&spec).dry_run(),
             calls::tenant_join_token(tenant).dry_run(),
@@ -83,8 +83,8 @@ pub(super) async fn print_values(
     let (addresses, mut notes) = addresses(&client.controllers().await?)?;
     // Create the file first, because a token that cannot be saved is useless.
     let mut manifest = secret_file.map(Manifest::create).transpose()?;
-    if let Some(new) = new {
-        context.send(calls::create_tenant(new)).await?;
+    if let Some(new) = &new {
+        context.send(new.clone()).await?;
     }
     let token = client.create_token(&spec).await?.token;
     let join_token = context.send(calls::tenant_join_token(tenant)).await?.token;

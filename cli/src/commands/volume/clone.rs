@@ -1,23 +1,25 @@
 //! `storctl volume create --from-volume`: clones a volume. The controller completes the clone even if the
 //! client stops waiting.
 
-use stor_api::client::Error;
-use stor_api::objects::{RestoreSpec, SnapshotState, Volume, VolumeState};
-use stor_api::{calls, name, size};
+use stor_api::objects::Volume;
+use stor_api::{calls, name, reads, size};
+use stor_client::volume::Cloning;
 
+use super::{CopyArgs, check_existing};
 use crate::context::Context;
 use crate::error::Failure;
-use crate::existing::Existing;
 use crate::output::{Done, note};
-use crate::wait::snapshot::{creation_progress, warn_of_copying};
-use crate::wait::{self, PollResult};
+use crate::wait;
+use crate::wait::snapshot::warn_of_copying;
 
 pub(super) async fn clone(
     context: &Context,
     source: &str,
-    spec: &RestoreSpec,
-    existing: Option<Existing>,
+    name: String,
+    args: CopyArgs,
 ) -> Result<(), Failure> {
+    let existing = check_existing(context, &name, args.if_exists.of_copy()).await?;
+    let spec = &args.request(name);
     let request = context.prepare(calls::clone_volume(source, spec)).await?;
     if existing.is_none() {
         warn_of_copying(context, &[source]).await?;
@@ -32,7 +34,17 @@ pub(super) async fn clone(
             });
     }
     let operation = format!("creation of volume {}", spec.name);
-    let volume = wait::until(context, &operation, || poll_clone(context, source, &spec.name)).await?;
+    let (client, temporary) = (&context.client, name::of_clone(&spec.name));
+    let volume = wait::until(context, &operation, async || {
+        let cloning = Cloning {
+            source,
+            name: &spec.name,
+            snapshot: client.find(reads::snapshot(source, &temporary)).await?,
+            volume: client.find(reads::volume(&spec.name)).await?,
+        };
+        Ok(cloning.created())
+    })
+    .await?;
     warn_of_loss(context, &spec.name).await;
     context.out.created(existing, &volume, |volume| {
         created_from_message(volume, source, true)
@@ -46,53 +58,6 @@ pub(super) async fn warn_of_loss(context: &Context, name: &str) {
         note(&format!(
             "warning: volume {name} has lost sectors, as its source does; list them with `storctl volume describe {name}`"
         ));
-    }
-}
-
-async fn poll_clone(context: &Context, source: &str, new: &str) -> Result<PollResult<Volume>, Failure> {
-    if let Some(result) = poll_volume(context, new).await? {
-        return Ok(result);
-    }
-    match context.client.snapshot(source, &name::of_clone(new)).await {
-        Ok(snapshot) if snapshot.state == SnapshotState::Failed => {
-            Err(Failure::failed(format!("cannot create volume {new} from {source}")).detail(snapshot.reason))
-        }
-        Ok(snapshot) if snapshot.state == SnapshotState::Creating => {
-            let (status, percent) = creation_progress(&snapshot);
-            Ok(PollResult::Pending(
-                format!("the snapshot of {source} is {status}"),
-                percent,
-            ))
-        }
-        Ok(_) => Ok(PollResult::Pending("placing replicas".to_owned(), None)),
-        // The temporary snapshot is deleted once the volume exists, so check for the volume again.
-        Err(Error::NotFound { .. }) => match poll_volume(context, new).await? {
-            Some(result) => Ok(result),
-            None => Err(
-                Failure::failed(format!("cannot create volume {new} from {source}"))
-                    .detail("The clone was cancelled or deleted. Run `storctl event list` to see why."),
-            ),
-        },
-        Err(error) => Err(error.into()),
-    }
-}
-
-async fn poll_volume(context: &Context, name: &str) -> Result<Option<PollResult<Volume>>, Failure> {
-    match context.client.volume(name).await {
-        Ok(volume) if volume.state == VolumeState::Creating => {
-            let copied = volume
-                .replicas
-                .iter()
-                .filter(|replica| replica.resync_left_bytes.is_some());
-            let copied = copied
-                .filter_map(|replica| replica.resync_percent)
-                .min_by(f64::total_cmp);
-            let status = "creating replicas".to_owned();
-            Ok(Some(PollResult::Pending(status, copied)))
-        }
-        Ok(volume) => Ok(Some(PollResult::Done(volume))),
-        Err(Error::NotFound { .. }) => Ok(None),
-        Err(error) => Err(error.into()),
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use stor_api::objects::{Checksums, RestoreSpec, VolumeState};
+use stor_api::objects::{Checksums, VolumeState};
 use stor_api::{calls, size};
 use stor_encryption::DataKey;
 
 use super::clone::{self, created_from_message};
-use super::placement::PlacementArgs;
+use super::placement::{CopyArgs, PlacementArgs};
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
@@ -19,7 +19,7 @@ use crate::wait::snapshot::warn_of_copying;
 use crate::wait::volume::wait_until_created;
 
 /// Arguments of `volume create`.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
     /// Volume name
     #[arg(value_parser = parse::volume_name)]
@@ -65,56 +65,6 @@ pub(crate) struct CreateArgs {
     if_exists: IfExists,
 }
 
-/// Creates the volume `name` from a snapshot, with the settings of the snapshot's volume.
-pub(crate) async fn restore_snapshot(
-    context: &Context,
-    from: Name,
-    name: String,
-    class: Option<String>,
-    if_exists: IfExists,
-) -> Result<(), Failure> {
-    let from_snapshot = Some(from);
-    restore(
-        context,
-        CreateArgs {
-            name,
-            from_snapshot,
-            if_exists,
-            placement: PlacementArgs {
-                class,
-                ..PlacementArgs::default()
-            },
-            ..CreateArgs::default()
-        },
-    )
-    .await
-}
-
-/// Creates the volume `name` from the current contents of `source`, with its settings.
-pub(super) async fn clone_volume(
-    context: &Context,
-    source: String,
-    name: String,
-    class: Option<String>,
-    if_exists: IfExists,
-) -> Result<(), Failure> {
-    let from_volume = Some(source);
-    restore(
-        context,
-        CreateArgs {
-            name,
-            from_volume,
-            if_exists,
-            placement: PlacementArgs {
-                class,
-                ..PlacementArgs::default()
-            },
-            ..CreateArgs::default()
-        },
-    )
-    .await
-}
-
 /// Applies `--if-exists` to the name of a new volume.
 pub(crate) async fn check_existing(
     context: &Context,
@@ -125,26 +75,15 @@ pub(crate) async fn check_existing(
     if_exists.check_lookup(&format!("volume {name}"), lookup, |volume| Some(&volume.created))
 }
 
-/// Creates a volume from a snapshot, or as a clone of another volume.
-async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
-    let existing = check_existing(context, &args.name, args.if_exists.of_copy()).await?;
-    let spec = RestoreSpec {
-        name: args.name,
-        size_bytes: args.size.map(|size| size.bytes),
-        class: args.placement.class,
-        replicas: args.placement.replicas,
-        pool: args.placement.pool,
-        tags: args.placement.tag,
-        spread: args.placement.spread,
-        together: args.placement.together,
-        min_in_sync: args.placement.min_in_sync,
-        ..RestoreSpec::default()
-    };
-    let from = match (args.from_snapshot, args.from_volume) {
-        (Some(from), _) => from,
-        (None, Some(volume)) => return clone::clone(context, &volume, &spec, existing).await,
-        (None, None) => return Err(Failure::new(Exit::Usage, "no volume size specified")),
-    };
+/// Creates the volume `name` from a snapshot.
+pub(crate) async fn restore_snapshot(
+    context: &Context,
+    from: Name,
+    name: String,
+    args: CopyArgs,
+) -> Result<(), Failure> {
+    let existing = check_existing(context, &name, args.if_exists.of_copy()).await?;
+    let spec = args.request(name);
     let request = context
         .prepare(calls::restore(&from.volume, &from.name, &spec))
         .await?;
@@ -161,11 +100,21 @@ async fn restore(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     })
 }
 
-pub(super) async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> {
-    args.size = args.size.or(args.size_flag);
-    let requested = match args.size {
-        Some(requested) if args.from_snapshot.is_none() && args.from_volume.is_none() => requested,
-        _ => return restore(context, args).await,
+pub(super) async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+    let (size, if_exists) = (args.size.or(args.size_flag), args.if_exists);
+    let copy = |rules| CopyArgs {
+        size,
+        rules,
+        if_exists,
+    };
+    let requested = match (args.from_snapshot, args.from_volume, size) {
+        (Some(from), ..) => {
+            return restore_snapshot(context, from, args.name, copy(args.placement.rules)).await;
+        }
+        (_, Some(source), _) => {
+            return clone::clone(context, &source, args.name, copy(args.placement.rules)).await;
+        }
+        (.., size) => size.ok_or_else(|| Failure::new(Exit::Usage, "no volume size specified"))?,
     };
     let mut spec = args.placement.request(args.name, requested.bytes, args.tenant)?;
     spec.sector_size = args.sector_size;

@@ -9,7 +9,7 @@ use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Table};
 use crate::output::{Done, width};
 use crate::snapshot_name::Name;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 pub(super) async fn delete(
     context: &Context,
@@ -125,9 +125,9 @@ async fn wait_for_cleanup(context: &Context, volume: &Volume) -> Result<Vec<Tomb
             .map(|tombstone| tombstone.node.as_str())
             .collect();
         Ok(if busy.is_empty() {
-            PollResult::Done(remaining)
+            GoalState::Done(remaining)
         } else {
-            PollResult::Pending(format!("removing replicas on {}", busy.join(", ")), None)
+            GoalState::Pending(format!("removing replicas on {}", busy.join(", ")), None)
         })
     })
     .await;

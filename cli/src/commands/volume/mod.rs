@@ -10,7 +10,6 @@ use stor_api::objects::Volume;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::existing::IfExists;
 use crate::parse;
 
 mod adopt;
@@ -24,7 +23,7 @@ mod protection;
 mod rekey;
 mod render;
 mod replica_count;
-pub(crate) mod resize;
+mod resize;
 mod scrub;
 mod set;
 mod transfer;
@@ -44,11 +43,8 @@ pub(crate) enum VolumeVerb {
         /// Name of the new volume
         #[arg(value_parser = parse::volume_name)]
         name: String,
-        /// Class of the new volume [default: that of the source, without its schedules]
-        #[arg(long, add = completion::classes(), value_parser = parse::existing)]
-        class: Option<String>,
         #[command(flatten)]
-        if_exists: IfExists,
+        copy: CopyArgs,
     },
     /// List volumes
     List(list::ListArgs),
@@ -163,12 +159,7 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
             };
             context.for_each(&names, delete).await
         }
-        VolumeVerb::Clone {
-            source,
-            name,
-            class,
-            if_exists,
-        } => create::clone_volume(context, source, name, class, if_exists).await,
+        VolumeVerb::Clone { source, name, copy } => clone::clone(context, &source, name, copy).await,
         VolumeVerb::Adopt(args) => adopt::adopt(context, args).await,
         VolumeVerb::Import(args) => Box::pin(transfer::import::import(context, *args)).await,
         VolumeVerb::Export(args) => Box::pin(transfer::export::export(context, args)).await,
@@ -194,4 +185,5 @@ async fn find(client: &Client, name: &str) -> Result<Volume, Failure> {
 pub(crate) use clone::created_from_message;
 pub(crate) use create::{check_existing, restore_snapshot};
 pub(crate) use delete::{table as left_behind, tombstones};
+pub(crate) use placement::CopyArgs;
 pub(crate) use render::{replica_table, volume_and_replicas};

@@ -6,7 +6,7 @@ use stor_api::objects::{Plan, ReplicaCountChange, Volume};
 use crate::commands::replica::replica_progress;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Applies the change. `plan` is that of the whole command.
 pub(super) async fn set(
@@ -42,7 +42,7 @@ pub(super) async fn set(
 }
 
 /// Checks whether the volume has `count` replicas. Unless it `shrinks`, all of them must be in sync.
-fn poll(volume: Volume, count: usize, shrinks: bool) -> Result<PollResult<Volume>, Failure> {
+fn poll(volume: Volume, count: usize, shrinks: bool) -> Result<GoalState<Volume>, Failure> {
     let replicas = &volume.replicas;
     if replicas.len() < count {
         let title = format!(
@@ -53,7 +53,7 @@ fn poll(volume: Volume, count: usize, shrinks: bool) -> Result<PollResult<Volume
     }
     let surplus = replicas.len() > count;
     if let Some(replica) = replicas.iter().find(|replica| replica.leaving) {
-        return Ok(PollResult::Pending(
+        return Ok(GoalState::Pending(
             format!("the replica on {} is pending removal", replica.node),
             None,
         ));
@@ -61,9 +61,9 @@ fn poll(volume: Volume, count: usize, shrinks: bool) -> Result<PollResult<Volume
     let awaited = replicas.iter().find(|replica| !replica.in_sync);
     Ok(
         match awaited.filter(|_| surplus || !shrinks).map(replica_progress) {
-            Some((status, percent)) => PollResult::Pending(status, percent),
-            None if surplus => PollResult::Pending("removing the old replica".to_owned(), None),
-            None => PollResult::Done(volume),
+            Some((status, percent)) => GoalState::Pending(status, percent),
+            None if surplus => GoalState::Pending("removing the old replica".to_owned(), None),
+            None => GoalState::Done(volume),
         },
     )
 }

@@ -1,20 +1,19 @@
 //! `storctl volume resize`: grows a volume or cancels a pending resize.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use stor_api::calls::Call;
-use stor_api::client::Client;
 use stor_api::objects::{Volume, VolumeChange};
 use stor_api::{calls, size};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::parse::{self, VolumeSize};
-use crate::wait::{self, PollResult};
+use crate::wait::Poller;
+use crate::wait::volume::wait_until_resized;
 
 /// How long an increase waits for the end of another resize.
 const PENDING_RESIZE_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of times that an increase starts again, because the volume has changed.
 const MAX_ATTEMPTS: u32 = 64;
 
@@ -50,12 +49,11 @@ pub(super) async fn resize(context: &Context, name: &str, new_size: NewSize) -> 
 
 /// Adds `bytes` to the size, also if others do so at the same time. Returns the volume and its new size.
 async fn increase(context: &Context, name: &str, bytes: u64) -> Result<(Volume, u64), Failure> {
-    let mut patience = Instant::now() + PENDING_RESIZE_TIMEOUT;
+    let mut patience = Poller::new(PENDING_RESIZE_TIMEOUT);
     for _ in 0..MAX_ATTEMPTS {
         let mut before = context.client.volume(name).await?;
         // A resize that stays pending is taken to be an earlier attempt of this one.
-        while before.growing_to_bytes.is_some() && Instant::now() < patience {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        while before.growing_to_bytes.is_some() && patience.pause().await {
             before = context.client.volume(name).await?;
         }
         let wanted = parse::volume_size(&before.size_bytes.saturating_add(bytes).to_string())
@@ -67,7 +65,7 @@ async fn increase(context: &Context, name: &str, bytes: u64) -> Result<(Volume, 
             .is_err_and(|failure| failure.problem.as_ref().is_some_and(|one| one.status == 412))
         {
             if !context.client.has_repeated_a_request() {
-                patience = Instant::now() + PENDING_RESIZE_TIMEOUT;
+                patience = Poller::new(PENDING_RESIZE_TIMEOUT);
                 continue;
             }
             // The first attempt may have changed the revision.
@@ -112,18 +110,13 @@ async fn request(
         .await
 }
 
-pub(crate) async fn wait_for_size(context: &Context, name: &str, bytes: u64) -> Result<Volume, Failure> {
-    let operation = format!("resize of volume {name}");
-    wait::until(context, &operation, || poll_resize(&context.client, name, bytes)).await
-}
-
 /// Waits until the volume has `bytes`, and prints it.
 async fn finish(context: &Context, volume: Volume, bytes: u64) -> Result<(), Failure> {
     let name = &volume.name.clone();
     let volume = if context.no_wait {
         volume
     } else {
-        wait_for_size(context, name, bytes).await?
+        wait_until_resized(context, name, bytes).await?
     };
     if volume.attachments.iter().any(|one| one.transport == "ublk") {
         context.out.remark(
@@ -148,29 +141,4 @@ pub(super) async fn cancel(context: &Context, name: &str) -> Result<(), Failure>
         let size = size::format(volume.size_bytes);
         format!("the size of volume {name} is {size}; no resize is pending\n")
     })
-}
-
-async fn poll_resize(client: &Client, name: &str, bytes: u64) -> Result<PollResult<Volume>, Failure> {
-    let volume = client.volume(name).await?;
-    if volume.size_bytes >= bytes {
-        return Ok(PollResult::Done(volume));
-    }
-    if volume.growing_to_bytes.is_none_or(|target| target < bytes) {
-        let title = format!("the resize of volume {name} was cancelled");
-        return Err(
-            Failure::new(Exit::Conflict, title).help("run `storctl audit list` to see who changed it")
-        );
-    }
-    let reasons: Vec<&str> = volume
-        .replicas
-        .iter()
-        .filter(|replica| replica.in_sync && !replica.reason.is_empty())
-        .map(|replica| replica.reason.as_str())
-        .collect();
-    let status = if reasons.is_empty() {
-        "resizing replicas".to_owned()
-    } else {
-        format!("resizing replicas; {}", reasons.join("; "))
-    };
-    Ok(PollResult::Pending(status, None))
 }

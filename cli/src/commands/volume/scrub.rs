@@ -10,7 +10,7 @@ use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// How long `--wait` waits without any progress for damage to disappear after the scrub.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
@@ -230,7 +230,7 @@ async fn poll_scrub(
     name: &str,
     run: u64,
     last_change: &mut (ChecksumStatus, Instant),
-) -> Result<PollResult<Volume>, Failure> {
+) -> Result<GoalState<Volume>, Failure> {
     let volume = client.volume(name).await?;
     let checksums = &volume.checksums;
     if last_change.0 != *checksums {
@@ -239,14 +239,14 @@ async fn poll_scrub(
     let is_patient = last_change.1.elapsed() < REPAIR_TIMEOUT;
     Ok(match volume.scrub.as_ref().filter(|scrub| scrub.run == run) {
         Some(scrub) if scrub.state == ScrubState::Running => {
-            PollResult::Pending(summary(scrub, checksums), Some(scrub.percent))
+            GoalState::Pending(summary(scrub, checksums), Some(scrub.percent))
         }
         Some(scrub)
             if scrub.state == ScrubState::Complete
                 && (checksums.snapshots_pending > 0 || is_patient && awaits_repair(scrub, checksums)) =>
         {
-            PollResult::Pending(summary(scrub, checksums), None)
+            GoalState::Pending(summary(scrub, checksums), None)
         }
-        _ => PollResult::Done(volume),
+        _ => GoalState::Done(volume),
     })
 }

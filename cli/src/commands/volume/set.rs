@@ -12,7 +12,7 @@ use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::parse;
-use crate::wait::{self, PollResult};
+use crate::wait::{self, GoalState};
 
 /// Arguments of `volume set`.
 #[derive(Debug, Args)]
@@ -159,9 +159,9 @@ async fn wait_until_converted(context: &Context, name: &str) -> Result<Volume, F
     wait::until(context, &format!("checksums of volume {name}"), async || {
         let volume = context.client.volume(name).await?;
         Ok(if volume.checksums.state == ChecksumState::Converting {
-            PollResult::Pending(volume.checksums.to_string(), None)
+            GoalState::Pending(volume.checksums.to_string(), None)
         } else {
-            PollResult::Done(volume)
+            GoalState::Done(volume)
         })
     })
     .await

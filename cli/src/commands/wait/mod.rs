@@ -5,19 +5,18 @@ mod condition;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
-use stor_api::calls::{Call, Method};
+use stor_api::calls::Call;
 use stor_api::client::{Client, Error};
-use stor_api::name;
 use stor_api::objects::BackupJobState;
+use stor_api::{name, reads};
 use stor_input::text::printable;
 
 use crate::context::{CALL_TIMEOUT, Context};
 use crate::error::{Exit, Failure};
 use crate::output::Done;
 use crate::parse;
-use crate::wait::{PollResult, until};
+use crate::wait::{GoalState, until};
 use condition::Condition;
 
 /// The last poll starts at the deadline, and still needs time for its response.
@@ -56,23 +55,23 @@ enum Kind {
 }
 
 impl Kind {
-    /// The word in messages, the API path and the name of the OpenAPI schema.
-    fn names(self) -> (&'static str, &'static str, &'static str) {
+    /// The word in messages, and the name of the OpenAPI schema.
+    fn names(self) -> (&'static str, &'static str) {
         match self {
-            Self::Cluster => ("cluster", "status", "Status"),
-            Self::Controller => ("controller", "controllers", "Controller"),
-            Self::Node => ("node", "nodes", "Node"),
-            Self::Pool => ("pool", "pools", "Pool"),
-            Self::Class => ("class", "classes", "Class"),
-            Self::Volume => ("volume", "volumes", "Volume"),
-            Self::Replica => ("replica", "volumes", "Replica"),
-            Self::Snapshot => ("snapshot", "snapshots", "Snapshot"),
-            Self::Remote => ("remote", "remotes", "Remote"),
-            Self::Job => ("job", "backup-jobs", "BackupJob"),
-            Self::Schedule => ("schedule", "schedules", "Schedule"),
-            Self::Mirror => ("mirror", "mirrors", "Mirror"),
-            Self::Target => ("target", "targets", "Target"),
-            Self::Tenant => ("tenant", "tenants", "Tenant"),
+            Self::Cluster => ("cluster", "Status"),
+            Self::Controller => ("controller", "Controller"),
+            Self::Node => ("node", "Node"),
+            Self::Pool => ("pool", "Pool"),
+            Self::Class => ("class", "Class"),
+            Self::Volume => ("volume", "Volume"),
+            Self::Replica => ("replica", "Replica"),
+            Self::Snapshot => ("snapshot", "Snapshot"),
+            Self::Remote => ("remote", "Remote"),
+            Self::Job => ("job", "BackupJob"),
+            Self::Schedule => ("schedule", "Schedule"),
+            Self::Mirror => ("mirror", "Mirror"),
+            Self::Target => ("target", "Target"),
+            Self::Tenant => ("tenant", "Tenant"),
         }
     }
 
@@ -95,30 +94,29 @@ impl Kind {
 
     /// Reads the objects with this name. A pool is one object on each of its nodes.
     async fn read(self, client: &Client, name: &str) -> Result<Vec<Value>, Error> {
-        let (_, path, _) = self.names();
         let (first, second) = name.split_once(['/', '@']).unwrap_or((name, ""));
+        let one = async |read: Call<Value>| Ok(vec![client.send(read).await?]);
         let (all, key) = match self {
             Self::Controller => (json!(client.controllers().await?), "name"),
             Self::Pool => (json!(client.pools().await?), "name"),
             Self::Replica => (json!(client.volume(first).await?.replicas), "volume"),
-            Self::Cluster => return Ok(vec![get(client, path, &[]).await?]),
-            Self::Snapshot => return Ok(vec![get(client, path, &[first, second]).await?]),
-            _ => return Ok(vec![get(client, path, &[name]).await?]),
+            Self::Cluster => return one(reads::status().returning()).await,
+            Self::Node => return one(reads::node(name).returning()).await,
+            Self::Class => return one(reads::class(name).returning()).await,
+            Self::Volume => return one(reads::volume(name).returning()).await,
+            Self::Snapshot => return one(reads::snapshot(first, second).returning()).await,
+            Self::Remote => return one(reads::remote(name).returning()).await,
+            Self::Job => return one(reads::backup_job(name).returning()).await,
+            Self::Schedule => return one(reads::schedule(name).returning()).await,
+            Self::Mirror => return one(reads::mirror(name).returning()).await,
+            Self::Target => return one(reads::target(name).returning()).await,
+            Self::Tenant => return one(reads::tenant(name).returning()).await,
         };
         let has = |one: &Value, key: &str, value: &str| one.get(key).and_then(Value::as_str) == Some(value);
         let mut all = all.as_array().cloned().unwrap_or_default();
         all.retain(|one| has(one, key, first) && (second.is_empty() || has(one, "node", second)));
         Ok(all)
     }
-}
-
-async fn get(client: &Client, collection: &str, names: &[&str]) -> Result<Value, Error> {
-    let mut path = format!("/{collection}");
-    for name in names {
-        path.push('/');
-        path.extend(utf8_percent_encode(name, NON_ALPHANUMERIC));
-    }
-    client.send(Call::to_path(Method::GET, &path).returning()).await
 }
 
 impl WaitArgs {
@@ -161,9 +159,9 @@ impl WaitArgs {
                 .with_timeout(remaining.clamp(MIN_CALL_TIMEOUT, CALL_TIMEOUT))
         };
         if conditions.is_empty() && !self.awaits_deletion() {
-            let api = get(&client(), "openapi.json", &[]).await?;
+            let api = client().send(reads::openapi()).await?;
             for text in &self.conditions {
-                conditions.push(Condition::new(text, &api, self.kind.names().2)?);
+                conditions.push(Condition::new(text, &api, self.kind.names().1)?);
             }
         }
         let mut pending = Vec::new();
@@ -213,10 +211,10 @@ pub(crate) async fn run(context: &Context, mut args: WaitArgs) -> Result<(), Fai
         return context.out.step(format!("wait for {goal}"));
     }
     let poll = async || match args.pending(context, &mut conditions).await {
-        Ok(pending) if pending.is_empty() => Ok(PollResult::Done(())),
-        Ok(pending) => Ok(PollResult::Pending(pending.join("; "), None)),
+        Ok(pending) if pending.is_empty() => Ok(GoalState::Done(())),
+        Ok(pending) => Ok(GoalState::Pending(pending.join("; "), None)),
         Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) => {
-            Ok(PollResult::Pending(failure.title, None))
+            Ok(GoalState::Pending(failure.title, None))
         }
         Err(failure) => Err(failure),
     };

@@ -1,7 +1,7 @@
 //! The actions on remotes, backups and backup jobs.
 
 use serde_json::{Map, Value, json};
-use stor_input::settings::Kind::Remote;
+use stor_client::settings::Kind::Remote;
 
 use super::definition::{Action, DEFAULTS, Then};
 use super::field::Kind::{NameFrom, Number, Pem, Query, Repeat, Secret, Switch, Text, YesNo};
@@ -17,7 +17,7 @@ const ON_REMOTE: Action = Action {
 };
 const REMOTE_CHANGE: Action = Action {
     operation: "remotes_set",
-    request: "PATCH /remotes/{remote}",
+    names: &["{remote}"],
     ..ON_REMOTE
 };
 /// Starts a job on an existing backup, and opens the page that shows the job.
@@ -29,7 +29,7 @@ const BACKUP_JOB: Action = Action {
 const BACKUP_CREATE: Action = Action {
     label: "Back up",
     operation: "backups_create",
-    request: "POST /remotes/{remote}/backups",
+    names: &["{remote}"],
     command: "backup create {volume}@{name}",
     body: |backup| json!({"volume": backup.get("volume"), "name": backup.get("name")}),
     page: "/ui/volumes/{volume}",
@@ -40,11 +40,17 @@ const OWNER: Field = optional("tenant", "", Query, "--tenant", "");
 const REMOTE: Field = required(
     "remote",
     "Remote",
-    NameFrom("/remotes"),
+    NameFrom("remotes_list"),
     "--remote",
     "choose a remote",
 );
-const TENANT: Field = required("tenant", "Tenant", NameFrom("/tenants"), "", "choose a tenant");
+const TENANT: Field = required(
+    "tenant",
+    "Tenant",
+    NameFrom("tenants_list"),
+    "",
+    "choose a tenant",
+);
 /// Its URL can contain a password.
 const PROXY: Field = setting(Remote, "proxy").entered_as(Secret);
 const SESSION_TOKEN: Field = optional("session_token", "Session token", Secret, "", "");
@@ -88,7 +94,6 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "The storage nodes test the location, and initialize it if it is empty. Keep the passphrase \
                       outside the cluster: no backup can be restored without it.",
         operation: "remotes_create",
-        request: "POST /remotes",
         command: "remote create {name} {url}",
         fields: &[
             setting(Remote, "name"),
@@ -142,7 +147,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change the connection to {remote}",
         description: "The storage nodes first check that they reach the same repository.",
         command: "remote set {remote}",
-        current: "/remotes/{remote}",
+        current: "remotes_get",
         fields: &[
             setting(Remote, "endpoint"),
             setting(Remote, "region"),
@@ -176,7 +181,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Limit the bandwidth to {remote}",
         description: "The limit applies to each storage node. 0 removes it.",
         command: "remote set {remote}",
-        current: "/remotes/{remote}",
+        current: "remotes_get",
         fields: &[Field {
             label: "Bandwidth limit",
             ..setting(Remote, "bandwidth_limit")
@@ -199,7 +204,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Hand backups in {remote} to a tenant",
         description: "The tenant gets the backups that a lost or deleted tenant of its name has made, or one of another cluster.",
         operation: "remotes_hand_over",
-        request: "POST /remotes/{remote}/hand-over",
+        names: &["{remote}"],
         command: "remote hand-over {remote} {tenant}",
         fields: &[
             TENANT,
@@ -223,7 +228,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Remove the remote {remote}",
         description: "Its backups are kept. The cluster forgets its credentials and its passphrase.",
         operation: "remotes_delete",
-        request: "DELETE /remotes/{remote}",
+        names: &["{remote}"],
         command: "remote delete {remote}",
         confirm: Some("{remote}"),
         ..ON_BACKUPS
@@ -252,14 +257,14 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Restore {volume}@{backup}",
         description: "The new volume can be attached once all its data is downloaded and verified.",
         operation: "backups_restore",
-        request: "POST /remotes/{remote}/backups/{volume}/{backup}/restore",
+        names: &["{remote}", "{volume}", "{backup}"],
         command: "backup restore {volume}@{backup} --remote {remote}",
         fields: &[
             required("name", "Name of the new volume", Text, "--as", "db1-restored"),
             optional(
                 "class",
                 "Class",
-                NameFrom("/classes"),
+                NameFrom("classes_list"),
                 "--class",
                 "from the backup",
             ),
@@ -270,7 +275,7 @@ pub(super) const ACTIONS: &[Action] = &[
                 "--replicas",
                 "from the class or the backup",
             ),
-            optional("pool", "Pool", NameFrom("/pools"), "--pool", "any"),
+            optional("pool", "Pool", NameFrom("pools_list"), "--pool", "any"),
             OWNER,
         ],
         ..BACKUP_JOB
@@ -282,7 +287,7 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "The volume must be detached. Its content is replaced, and kept in a snapshot. Only \
                       the data that differs is downloaded.",
         operation: "backups_restore_into",
-        request: "POST /remotes/{remote}/backups/{volume}/{backup}/restore-into",
+        names: &["{remote}", "{volume}", "{backup}"],
         command: "backup restore {volume}@{backup} --remote {remote}",
         fields: &[
             required("into", "Volume to overwrite", Text, "--into", "db1"),
@@ -298,7 +303,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Verify {volume}@{backup}",
         description: "A storage node downloads the backup and checks every chunk.",
         operation: "backups_verify",
-        request: "POST /remotes/{remote}/backups/{volume}/{backup}/verify",
+        names: &["{remote}", "{volume}", "{backup}"],
         command: "backup verify {volume}@{backup} --remote {remote}",
         ..BACKUP_JOB
     },
@@ -308,7 +313,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the backup {volume}@{backup}",
         description: "The backup leaves the list. Other backups are not affected.",
         operation: "backups_delete",
-        request: "DELETE /remotes/{remote}/backups/{volume}/{backup}",
+        names: &["{remote}", "{volume}", "{backup}"],
         command: "backup delete {volume}@{backup} --remote {remote}",
         confirm: Some("{backup}"),
         ..BACKUP_JOB
@@ -319,7 +324,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Undelete the backup {volume}@{backup}",
         description: "The backup comes back from the trash.",
         operation: "backups_undelete",
-        request: "POST /remotes/{remote}/trash/{volume}/{backup}/undelete",
+        names: &["{remote}", "{volume}", "{backup}"],
         command: "backup undelete {volume}@{backup} --remote {remote}",
         fields: &[OWNER],
         ..ON_REMOTE
@@ -330,7 +335,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Purge the backup {volume}@{backup}",
         description: "The backup is lost. This cannot be undone.",
         operation: "backups_purge",
-        request: "DELETE /remotes/{remote}/trash/{volume}/{backup}",
+        names: &["{remote}", "{volume}", "{backup}"],
         command: "backup purge {volume}@{backup} --remote {remote}",
         confirm: Some("{backup}"),
         ..BACKUP_JOB
@@ -342,7 +347,7 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "The job stops. The new volume of a restore is deleted. After a restore in place, \
                       repeat it or roll the volume back.",
         operation: "backups_cancel",
-        request: "DELETE /backup-jobs/{job}",
+        names: &["{job}"],
         command: "backup cancel {job}",
         ..ON_BACKUPS
     },

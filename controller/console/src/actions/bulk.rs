@@ -101,7 +101,7 @@ async fn plan<'a>(
         ));
     }
     // A mistake in the form is reported once.
-    action.request(&summarized(action, params))?;
+    drop(action.call(&summarized(action, params))?);
     let (mut planned, mut attempts) = (Vec::new(), Attempts::default());
     for volume in volumes {
         let attempt = async {

@@ -1,10 +1,9 @@
 //! The actions on classes, and the I/O ceilings of classes and tenants.
 
-use stor_input::settings::Kind::Class;
+use stor_client::settings::Kind::Class;
 
 use super::definition::{Action, DEFAULTS};
-use super::field::Kind::{NameFrom, OneOf};
-use super::field::{Field, setting};
+use super::field::{Field, form, form_len, setting};
 
 const ON_CLASSES: Action = Action {
     page: "/ui/classes",
@@ -18,20 +17,7 @@ const SET_CEILING: Action = Action {
     ..DEFAULTS
 };
 /// The name, and then the settings.
-const FIELDS: &[Field] = &[
-    setting(Class, "name"),
-    setting(Class, "replicas"),
-    setting(Class, "pool").entered_as(NameFrom("/pools")),
-    setting(Class, "tags"),
-    setting(Class, "spread"),
-    setting(Class, "together"),
-    setting(Class, "transport"),
-    setting(Class, "scrub_days"),
-    setting(Class, "sector_size"),
-    setting(Class, "checksums"),
-    setting(Class, "locality").entered_as(OneOf(&["best-effort", "off"])),
-    setting(Class, "keep_deleted"),
-];
+const FIELDS: &[Field] = &form::<{ form_len(Class) }>(Class);
 
 pub(super) const ACTIONS: &[Action] = &[
     Action {
@@ -40,7 +26,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Create a class",
         description: "A class is a template for the placement of volumes.",
         operation: "classes_create",
-        request: "POST /classes",
         command: "class create {name}",
         fields: FIELDS,
         ..ON_CLASSES
@@ -51,9 +36,9 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change the class {class}",
         description: "Existing volumes keep their placement until you select them and set their class again.",
         operation: "classes_set",
-        request: "PATCH /classes/{class}",
+        names: &["{class}"],
         command: "class set {class}",
-        current: "/classes/{class}",
+        current: "classes_get",
         fields: FIELDS.split_at(1).1,
         ..ON_CLASSES
     },
@@ -63,7 +48,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the class {class}",
         description: "Its volumes keep their placement.",
         operation: "classes_delete",
-        request: "DELETE /classes/{class}",
+        names: &["{class}"],
         command: "class delete {class}",
         confirm: Some("{class}"),
         ..ON_CLASSES
@@ -72,9 +57,9 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "class-ceiling",
         title: "Set the I/O ceiling of the class {class}",
         operation: "classes_set_ceiling",
-        request: "POST /classes/{class}/ceiling",
+        names: &["{class}"],
         command: "class set {class}",
-        current: "/classes/{class}",
+        current: "classes_get",
         page: "/ui/classes",
         ..SET_CEILING
     },
@@ -82,9 +67,9 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "tenant-ceiling",
         title: "Set the I/O ceiling of the tenant {tenant}",
         operation: "tenants_set_ceiling",
-        request: "POST /tenants/{tenant}/ceiling",
+        names: &["{tenant}"],
         command: "tenant set {tenant}",
-        current: "/tenants/{tenant}",
+        current: "tenants_get",
         page: "/ui/tenants",
         ..SET_CEILING
     },

@@ -1,6 +1,6 @@
 //! The actions on the cluster and its nodes, pools, tenants, tokens, sessions and controllers.
 
-use stor_input::settings::Kind::Tenant;
+use stor_client::settings::Kind::Tenant;
 
 use super::definition::{Action, DEFAULTS, Then};
 use super::field::Kind::{Factor, List, Number, OneOf, Properties, PropertyLines, Size, Switch, Text};
@@ -12,12 +12,10 @@ const ON_NODE: Action = Action {
 };
 const POOL_CREATE: Action = Action {
     operation: "pools_create",
-    request: "POST /pools",
     ..ON_NODE
 };
 const NODE_CREATE: Action = Action {
     operation: "nodes_create",
-    request: "POST /nodes",
     page: "/ui/nodes",
     then: Then::ShowNodeSetup,
     ..DEFAULTS
@@ -53,7 +51,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Rename the cluster",
         description: "The console, the status and the mirrors of other clusters show this name.",
         operation: "cluster_rename",
-        request: "POST /cluster/rename",
         command: "cluster rename {name}",
         fields: &[required("name", "New name", Text, "", "berlin")],
         page: "/ui",
@@ -83,9 +80,9 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change {node}",
         description: "Placement uses properties, such as the zone.",
         operation: "nodes_set",
-        request: "PATCH /nodes/{node}",
+        names: &["{node}"],
         command: "node set {node}",
-        current: "/nodes/{node}",
+        current: "nodes_get",
         fields: &[
             optional("address", "Host name or IP address", Text, "--address", ""),
             optional(
@@ -104,7 +101,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Cordon {node}",
         description: "No new replicas are placed on the node. Those that it has stay.",
         operation: "nodes_cordon",
-        request: "POST /nodes/{node}/cordon",
+        names: &["{node}"],
         command: "node cordon {node}",
         ..ON_NODE
     },
@@ -114,7 +111,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Uncordon {node}",
         description: "New replicas can be placed on the node again.",
         operation: "nodes_uncordon",
-        request: "POST /nodes/{node}/uncordon",
+        names: &["{node}"],
         command: "node uncordon {node}",
         ..ON_NODE
     },
@@ -124,7 +121,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Drain {node}",
         description: "All replicas move to other nodes, and no new ones are placed here. Volumes stay in use.",
         operation: "nodes_drain",
-        request: "POST /nodes/{node}/drain",
+        names: &["{node}"],
         command: "node drain {node}",
         ..ON_NODE
     },
@@ -134,7 +131,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Undrain {node}",
         description: "The node accepts replicas again.",
         operation: "nodes_undrain",
-        request: "POST /nodes/{node}/undrain",
+        names: &["{node}"],
         command: "node undrain {node}",
         ..ON_NODE
     },
@@ -144,7 +141,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete {node}",
         description: "The node must have no pools and no attachments. Its certificate is revoked.",
         operation: "nodes_delete",
-        request: "DELETE /nodes/{node}",
+        names: &["{node}"],
         command: "node delete {node}",
         confirm: Some("{node}"),
         then: Then::Open("/ui/nodes"),
@@ -197,7 +194,7 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "Add unused disks, or give none to use the new space of disks that have grown. A pool cannot \
                       shrink again.",
         operation: "pools_extend",
-        request: "POST /pools/{pool}/nodes/{node}/extend",
+        names: &["{pool}", "{node}"],
         command: "pool extend {pool} --node {node}",
         fields: &[
             optional("devices", "Disks to add", List, "--device", "/dev/nvme3n1"),
@@ -211,9 +208,9 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change {pool} on {node}",
         description: "The settings apply to the placement of new replicas.",
         operation: "pools_set",
-        request: "PATCH /pools/{pool}/nodes/{node}",
+        names: &["{pool}", "{node}"],
         command: "pool set {pool} --node {node}",
-        current: "/pools/{pool}/nodes/{node}",
+        current: "pools_get",
         fields: &[
             optional("tags", "Tags", List, "--tag", "none").reset_by("[]", "--no-tags"),
             optional(
@@ -232,7 +229,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Clear the checksum errors of {pool} on {node}",
         description: "The count starts again from zero. Check the disk first.",
         operation: "pools_clear_errors",
-        request: "DELETE /pools/{pool}/nodes/{node}/errors",
+        names: &["{pool}", "{node}"],
         command: "pool clear-errors {pool} --node {node}",
         confirm: Some("{pool}"),
         ..ON_NODE
@@ -243,7 +240,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete {pool} on {node}",
         description: "The pool must have no replicas.",
         operation: "pools_delete",
-        request: "DELETE /pools/{pool}/nodes/{node}",
+        names: &["{pool}", "{node}"],
         command: "pool delete {pool} --node {node}",
         confirm: Some("{pool}"),
         ..ON_NODE
@@ -254,7 +251,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Create a tenant",
         description: "A tenant sees only its own volumes and nodes. An empty quota is no limit.",
         operation: "tenants_create",
-        request: "POST /tenants",
         command: "tenant create {name}",
         fields: TENANT_FIELDS,
         page: "/ui/tenants",
@@ -266,10 +262,10 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change the tenant {tenant}",
         description: "Existing volumes and snapshots are not affected.",
         operation: "tenants_set",
-        request: "PATCH /tenants/{tenant}",
+        names: &["{tenant}"],
         command: "tenant set {tenant}",
         fields: TENANT_FIELDS.split_at(1).1,
-        current: "/tenants/{tenant}",
+        current: "tenants_get",
         page: "/ui/tenants",
         ..DEFAULTS
     },
@@ -279,7 +275,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Create a token for {tenant}",
         description: "The token gives access to this tenant's objects only.",
         operation: "tokens_create",
-        request: "POST /tokens",
         command: "tenant token {tenant}",
         fields: &[
             fixed("tenant", Text),
@@ -297,7 +292,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the tenant {tenant}",
         description: "It must have no volumes, snapshots or nodes. Its tokens are revoked.",
         operation: "tenants_delete",
-        request: "DELETE /tenants/{tenant}",
+        names: &["{tenant}"],
         command: "tenant delete {tenant}",
         confirm: Some("{tenant}"),
         page: "/ui/tenants",
@@ -309,7 +304,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Create an API token",
         description: "A viewer reads, an operator also manages volumes, and an admin may do everything. The role join only adds machines.",
         operation: "tokens_create",
-        request: "POST /tokens",
         command: "token create {name}",
         fields: &[
             required("name", "Name", Text, "", "monitoring"),
@@ -332,7 +326,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Revoke the token {token}",
         description: "Clients and console sessions that use it lose access immediately.",
         operation: "tokens_delete",
-        request: "DELETE /tokens/{token}",
+        names: &["{token}"],
         command: "token delete {token}",
         confirm: Some("{token}"),
         page: "/ui/tokens",
@@ -344,7 +338,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Revoke a session of {user}",
         description: "Its user loses access immediately, but can log in again.",
         operation: "sessions_delete",
-        request: "DELETE /sessions/{session}",
+        names: &["{session}"],
         command: "session delete {session}",
         page: "/ui/sessions",
         ..DEFAULTS
@@ -355,7 +349,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Revoke all sessions of {user}",
         description: "The user loses access immediately, but can log in again.",
         operation: "sessions_delete",
-        request: "DELETE /sessions/user:{user}",
+        names: &["user:{user}"],
         command: "session delete --user {user}",
         page: "/ui/sessions",
         ..DEFAULTS
@@ -366,7 +360,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Make {controller} the leader",
         description: "Attached volumes are not affected.",
         operation: "controllers_transfer_leader",
-        request: "POST /controllers/{controller}/transfer-leader",
+        names: &["{controller}"],
         command: "controller transfer-leader {controller}",
         page: "/ui/controllers",
         ..DEFAULTS

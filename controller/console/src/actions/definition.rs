@@ -42,13 +42,15 @@ pub(super) struct Action {
     pub(super) label: &'static str,
     pub(super) title: &'static str,
     pub(super) description: &'static str,
-    /// The API operation, which decides who is offered the action.
+    /// The ID of the API operation. It also decides who is offered the action.
     pub(super) operation: &'static str,
-    /// The method and the path below `/api/v1`.
-    pub(super) request: &'static str,
+    /// The names by which the operation finds its object.
+    pub(super) names: &'static [&'static str],
+    /// Whether the request sets `force`.
+    pub(super) is_forced: bool,
     pub(super) command: &'static str,
     pub(super) fields: &'static [Field],
-    /// For an edit form, the API path of the object with the current values.
+    /// For an edit form, the operation that reads the current values.
     pub(super) current: &'static str,
     /// Whether the request resets the fields that it omits.
     pub(super) replaces_all: bool,
@@ -69,7 +71,8 @@ pub(super) const DEFAULTS: Action = Action {
     title: "",
     description: "",
     operation: "",
-    request: "",
+    names: &[],
+    is_forced: false,
     command: "",
     fields: &[],
     current: "",
@@ -113,16 +116,30 @@ impl Action {
 
     /// Whether the request changes nothing, and so has no plan.
     pub(super) fn only_reads(&self) -> bool {
-        self.request.starts_with("GET ")
+        self.call_to(self.operation, &Params::default())
+            .is_ok_and(|call| call.method == Method::GET)
     }
 
     pub(super) fn has_secrets(&self) -> bool {
         self.fields.iter().any(|field| matches!(field.kind, Kind::Secret))
     }
 
-    /// The method, path and body of the API request.
-    pub(super) fn request(&self, params: &Params) -> api::Result<(Method, String, Option<Value>)> {
-        let (mut object, mut query) = (Map::new(), Vec::new());
+    fn call_to(&self, operation: &str, params: &Params) -> api::Result<Call<()>> {
+        let names: Vec<_> = self.names.iter().map(|name| fill_text(name, params)).collect();
+        api::operation(operation, &names)
+    }
+
+    /// The call that reads the object of an edit form.
+    pub(super) fn read_current(&self, params: &Params) -> api::Result<Call<Value>> {
+        self.call_to(self.current, params).map(Call::returning)
+    }
+
+    /// The call that the filled form makes.
+    pub(super) fn call(&self, params: &Params) -> api::Result<Call<()>> {
+        let mut object = Map::new();
+        let mut call = self
+            .call_to(self.operation, params)?
+            .optional("force", self.is_forced.then_some("true"));
         for field in self.fields {
             let label = if field.label.is_empty() {
                 field.name
@@ -131,9 +148,7 @@ impl Action {
             };
             let invalid = |reason| api::problem(400, format!("{label}: {reason}"));
             match field.value(params).map_err(invalid)? {
-                Some(Value::String(text)) if field.is_in_query() => {
-                    query.push(format!("{}={}", field.name, encode(&text)));
-                }
+                Some(Value::String(text)) if field.is_in_query() => call = call.query(field.name, &text),
                 // The controller parses the properties of these objects again.
                 Some(Value::Object(parsed))
                     if ["nodes_", "schedules_"]
@@ -150,20 +165,10 @@ impl Action {
                 None => {}
             }
         }
-        let (method, path) = self.request.split_once(' ').unwrap_or_default();
-        let mut path = fill_path(path, params);
-        if !query.is_empty() {
-            path.extend(["?", &query.join("&")]);
+        if call.method == Method::PATCH || self.fields.iter().any(|field| !field.is_in_query()) {
+            call = call.body(&(self.body)(object.into()));
         }
-        let has_body = method == "PATCH" || self.fields.iter().any(|field| !field.is_in_query());
-        let body = has_body.then(|| (self.body)(object.into()));
-        Ok((method.parse().unwrap_or_default(), path, body))
-    }
-
-    /// The call that the filled form makes.
-    pub(super) fn call(&self, params: &Params) -> api::Result<Call<()>> {
-        let (method, path, body) = self.request(params)?;
-        Ok(body.iter().fold(Call::to_path(method, &path), Call::body))
+        Ok(call)
     }
 
     /// The equivalent `storctl` command.

@@ -5,10 +5,10 @@
 
 use serde_json::Value;
 use stor_api::calls::Call;
+use stor_client::settings::exact_size;
 use stor_input::duration;
-use stor_input::settings::exact_size;
 
-use super::definition::{Action, fill_path};
+use super::definition::Action;
 use super::field::{Field, Kind};
 use crate::api;
 use crate::params::Params;
@@ -18,7 +18,7 @@ use crate::session::Session;
 pub(super) async fn prefill(session: &Session, action: &Action) -> api::Result<Params> {
     let mut params = session.query.clone();
     if !action.current.is_empty() {
-        let object = session.api.get(&fill_path(action.current, &params)).await?;
+        let object = session.api.send(action.read_current(&params)?).await?;
         for field in action.fields {
             let text = current_text(field, &object);
             params.set(&field.original(), &text);
@@ -34,7 +34,7 @@ pub(super) async fn prefill(session: &Session, action: &Action) -> api::Result<P
 pub(super) async fn call(session: &Session, action: &Action, params: &Params) -> api::Result<Call<()>> {
     let mut params = params.clone();
     if action.replaces_all {
-        let object = session.api.get(&fill_path(action.current, &params)).await?;
+        let object = session.api.send(action.read_current(&params)?).await?;
         for field in action.fields {
             if !field.is_changed(&params) {
                 params.set(field.name, &current_text(field, &object));

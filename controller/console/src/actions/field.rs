@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use stor_api::size;
+use stor_client::settings::{self, Omitted, Rule, Setting, Type};
 use stor_input::property;
-use stor_input::settings::{self, Omitted, Type};
 
 use crate::params::Params;
 
@@ -34,7 +34,7 @@ pub(super) enum Kind {
     YesNo,
     /// One of these values.
     OneOf(&'static [&'static str]),
-    /// The name of one of the objects that this API path lists.
+    /// The name of one of the objects that this API operation lists.
     NameFrom(&'static str),
     /// Any text, with these values and their meanings as suggestions.
     Suggested(&'static [(&'static str, &'static str)]),
@@ -60,6 +60,8 @@ pub(super) struct Field {
     /// Empty for a value that comes from the link to the form and is not shown.
     pub(super) label: &'static str,
     pub(super) kind: Kind,
+    /// The type of a setting, which parses it like a flag or a file.
+    pub(super) ty: Option<Type>,
     /// The flag of `storctl`. Empty if the command template has the value.
     pub(super) flag: &'static str,
     pub(super) is_required: bool,
@@ -85,6 +87,7 @@ pub(super) const fn optional(
         label,
         kind,
         flag,
+        ty: None,
         is_required: false,
         hint,
         path: name,
@@ -108,24 +111,59 @@ pub(super) const fn required(
 
 /// The field for a setting that the cluster stores.
 pub(super) const fn setting(of: settings::Kind, name: &str) -> Field {
-    let setting = of.setting(name);
+    of_setting(of.setting(name))
+}
+
+/// Whether the form that creates an object has the setting.
+const fn is_in_form(setting: &Setting) -> bool {
+    !setting.label.is_empty() && !matches!(setting.rule, Rule::Later)
+}
+
+/// The length of [`form`].
+pub(super) const fn form_len(of: settings::Kind) -> usize {
+    let (mut rest, mut count) = (of.settings(), 0);
+    while let [setting, others @ ..] = rest {
+        (rest, count) = (others, count + is_in_form(setting) as usize);
+    }
+    count
+}
+
+/// The fields that create an object: its name, and then its settings.
+pub(super) const fn form<const N: usize>(of: settings::Kind) -> [Field; N] {
+    let mut fields = [fixed("", Kind::Text); N];
+    let (mut rest, mut free): (_, &mut [Field]) = (of.settings(), &mut fields);
+    while let [setting, others @ ..] = rest {
+        if is_in_form(setting)
+            && let [field, after @ ..] = free
+        {
+            *field = of_setting(setting);
+            free = after;
+        }
+        rest = others;
+    }
+    fields
+}
+
+const fn of_setting(setting: &Setting) -> Field {
     let kind = match setting.ty {
+        Type::Checked(_) if setting.name.eq_ignore_ascii_case("pool") => Kind::NameFrom("pools_list"),
         Type::Text | Type::Checked(_) => Kind::Text,
         Type::Choice(words) => Kind::OneOf(words),
         Type::Flag => Kind::Switch,
         Type::Switch => Kind::OneOf(&["on", "off"]),
-        Type::Count(..) | Type::SectorSize | Type::Millis => Kind::Number,
+        Type::Count(..) | Type::Days | Type::SectorSize | Type::Millis => Kind::Number,
         Type::KeepDeleted => Kind::Duration,
         Type::Factor => Kind::Factor,
         Type::Size | Type::VolumeSize => Kind::Size,
         Type::Rate => Kind::Rate,
-        Type::Set => Kind::List,
+        Type::Set(_) => Kind::List,
         Type::Properties => Kind::Properties,
     };
     let is_required = matches!(setting.omitted, Omitted::Error);
     let can_be_empty = !is_required && !matches!(setting.ty, Type::Flag);
     Field {
         is_required,
+        ty: Some(setting.ty),
         path: setting.path,
         reset: if can_be_empty {
             Some(setting.default_json())
@@ -275,6 +313,12 @@ impl Field {
     }
 
     fn parse(&self, text: &str, original: &str) -> Result<Value, String> {
+        if let Some(ty) = self
+            .ty
+            .filter(|ty| !matches!(ty, Type::Flag | Type::Set(_) | Type::Properties))
+        {
+            return ty.parse(text).map_err(|error| error.to_string());
+        }
         let bytes = |text: &str| size::parse(text).map_err(|error| error.to_string());
         Ok(match self.kind {
             Kind::Text

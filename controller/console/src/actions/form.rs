@@ -8,6 +8,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use stor_api::objects::{PLAN_CHANGED, Page, Plan};
 use stor_api::problem::Problem;
+use stor_api::reads::{self, Filter};
 
 use super::confirmation::CONFIRMED;
 use super::definition::{Action, fill_path, fill_text};
@@ -125,11 +126,21 @@ pub(super) async fn page(
         .into_response()
 }
 
+#[derive(Deserialize)]
+struct Named {
+    name: String,
+}
+
+async fn named(session: &Session, list: &str) -> api::Result<Vec<Named>> {
+    session.api.list(api::operation(list, &[])?.returning()).await
+}
+
 /// The parameters that the link to the form supplies.
 fn hidden_names(action: &Action) -> BTreeSet<&'static str> {
-    let templates = [action.title, action.request, action.command, action.page];
+    let templates = [action.title, action.command, action.page];
     let parts = templates
         .into_iter()
+        .chain(action.names.iter().copied())
         .flat_map(|template| template.split('{').skip(1));
     let mut names: BTreeSet<_> = parts.filter_map(|part| part.split('}').next()).collect();
     for field in action.fields {
@@ -165,10 +176,6 @@ fn steps(plan: &Plan) -> Markup {
 }
 
 async fn input(session: &Session, field: &Field, value: &str) -> Markup {
-    #[derive(Deserialize)]
-    struct Named {
-        name: String,
-    }
     let Field {
         name,
         label,
@@ -182,9 +189,9 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
     let choices: Option<Vec<String>> = match field.kind {
         Kind::OneOf(values) => Some(values.iter().map(ToString::to_string).collect()),
         Kind::YesNo => Some(vec!["yes".to_owned(), "no".to_owned()]),
-        Kind::NameFrom("/tenants") if session.identity.tenant.is_some() => return html! {},
+        Kind::NameFrom("tenants_list") if session.identity.tenant.is_some() => return html! {},
         // If the list cannot be read, the name can still be typed.
-        Kind::NameFrom(path) => session.api.list::<Named>(path).await.ok().map(|all| {
+        Kind::NameFrom(list) => named(session, list).await.ok().map(|all| {
             all.into_iter()
                 .map(|one| one.name)
                 .collect::<BTreeSet<_>>()
@@ -217,10 +224,8 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
             .map(|(value, meaning)| ((*value).to_owned(), *meaning))
             .collect(),
         Kind::VolumeName => {
-            let page = session
-                .api
-                .get::<Page<Named>>(&format!("/volumes?limit={MAX_SUGGESTIONS}"))
-                .await;
+            let list = reads::volumes(&Filter::default()).limit(MAX_SUGGESTIONS);
+            let page = session.api.send(list.returning::<Page<Named>>()).await;
             page.into_iter()
                 .flat_map(|page| page.items)
                 .map(|one| (one.name, ""))

@@ -18,7 +18,7 @@ const REBUILD: Action = Action {
     ..DEFAULTS
 };
 const VOLUMES: Field = optional("volumes", "Volumes", Names, "", "all");
-const NODE: Field = optional("node", "Node", NameFrom("/nodes"), "--node", "all");
+const NODE: Field = optional("node", "Node", NameFrom("nodes_list"), "--node", "all");
 
 pub(super) const ACTIONS: &[Action] = &[
     Action {
@@ -27,7 +27,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Declare {node} lost",
         description: "Its replicas are given up, and rebuilt on other nodes now. Do this only if it will not return.",
         operation: "nodes_lost",
-        request: "POST /nodes/{node}/lost",
+        names: &["{node}"],
         command: "node lost {node}",
         confirm: Some("{node}"),
         ..REBUILD
@@ -38,7 +38,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Replace the disk of {pool} on {node}",
         description: "The replicas on the old disk are given up and rebuilt. Give a directory or unused disks.",
         operation: "pools_replace",
-        request: "POST /pools/{pool}/nodes/{node}/replace",
+        names: &["{pool}", "{node}"],
         command: "pool replace {pool} --node {node}",
         fields: &[
             optional(
@@ -65,7 +65,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Scrub {volume}",
         description: "All replicas and snapshots are verified, and damage is repaired. Volumes stay in use.",
         operation: "volumes_scrub",
-        request: "POST /volumes/{volume}/scrub",
+        names: &["{volume}"],
         command: "volume scrub {volume}",
         fields: &[
             optional(
@@ -85,7 +85,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Stop the scrub of {volume}",
         description: "The repairs that it has made are kept.",
         operation: "volumes_scrub_cancel",
-        request: "DELETE /volumes/{volume}/scrub",
+        names: &["{volume}"],
         command: "volume scrub {volume} --cancel",
         ..ON_VOLUME
     },
@@ -95,7 +95,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Rebalance the pools",
         description: "Replicas move from full pools to emptier ones. Volumes stay in use.",
         operation: "rebalance_start",
-        request: "POST /rebalance",
         command: "rebalance",
         fields: &[optional(
             "max_moves",
@@ -112,7 +111,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Stop the rebalance",
         description: "Moves that have started are completed.",
         operation: "rebalance_cancel",
-        request: "DELETE /rebalance",
         command: "rebalance --cancel",
         ..ON_MAINTENANCE
     },
@@ -122,7 +120,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Upgrade outdated engines",
         description: "Volumes stay in use. If a new engine fails, the upgrade is rolled back.",
         operation: "engines_upgrade",
-        request: "POST /engines/upgrade",
         command: "engine upgrade",
         fields: &[
             VOLUMES,
@@ -151,7 +148,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Roll back engines",
         description: "Upgraded engines return to their previous builds. A running upgrade is stopped.",
         operation: "engines_rollback",
-        request: "POST /engines/rollback",
         command: "engine rollback",
         fields: &[VOLUMES, NODE],
         ..ON_MAINTENANCE

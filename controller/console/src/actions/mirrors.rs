@@ -18,28 +18,28 @@ const PROMOTE: Action = Action {
     ..SWITCH
 };
 const NAMES: Field = optional("names", "Volumes", Names, "", "db1, db2; or select them below");
-const TENANT: Field = optional("tenant", "Tenant", NameFrom("/tenants"), "--tenant", "any");
+const TENANT: Field = optional("tenant", "Tenant", NameFrom("tenants_list"), "--tenant", "any");
 const GROUP: Field = optional("group", "Group or schedule", Text, "--group", "any");
 const SELECTOR: Field = optional("selector", "Properties", Properties, "--selector", "any");
 const ALL: Field = optional("all", "Select all", Switch, "--all", "");
 const REMOTE: Field = optional(
     "remote",
     "Remote",
-    NameFrom("/remotes"),
+    NameFrom("remotes_list"),
     "--remote",
     "that of the mirror or the schedule",
 );
 const SHARED_REMOTE: Field = required(
     "remote",
     "Remote",
-    NameFrom("/remotes"),
+    NameFrom("remotes_list"),
     "--remote",
     "choose a remote",
 );
 const CLASS: Field = optional(
     "class",
     "Class",
-    NameFrom("/classes"),
+    NameFrom("classes_list"),
     "--class",
     "from the source",
 );
@@ -65,7 +65,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Create a mirror",
         description: "Creates a standby volume that follows the backups of another cluster's volume.",
         operation: "mirrors_create",
-        request: "POST /mirrors",
         command: "mirror create {name}",
         fields: &[
             required("name", "Name", Text, "", "db1"),
@@ -91,7 +90,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Follow a group",
         description: "Creates standbys of all present and later volumes of a group schedule in another cluster.",
         operation: "mirror_groups_create",
-        request: "POST /mirror-groups",
         command: "mirror create",
         fields: &[
             required("name", "Group", Text, "--group", "the schedule's name"),
@@ -108,7 +106,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Clone a group for a drill",
         description: "Clones all standbys of the group from one instant. The mirrors continue.",
         operation: "mirrors_drill",
-        request: "POST /failover/drill",
         command: "mirror drill",
         fields: &[
             required("group", "Group", Text, "--group", "shop"),
@@ -122,7 +119,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the mirror group {group}",
         description: "The mirrors of its members are deleted too. Their volumes, snapshots and backups are kept.",
         operation: "mirror_groups_delete",
-        request: "DELETE /mirror-groups/{group}",
+        names: &["{group}"],
         command: "mirror delete --group {group}",
         confirm: Some("{group}"),
         ..ON_MIRRORS
@@ -134,7 +131,6 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "Each volume must be detached. It gets a final backup and becomes a standby. Then \
                       promote it in the other cluster.",
         operation: "mirrors_demote",
-        request: "POST /failover/demote",
         command: "mirror demote",
         fields: &[
             NAMES,
@@ -158,7 +154,6 @@ pub(super) const ACTIONS: &[Action] = &[
         label: "Promote",
         title: "Promote standbys",
         description: "Demote the primaries first. Their final backups are applied, so nothing is lost.",
-        request: "POST /failover/promote",
         command: "mirror promote",
         ..PROMOTE
     },
@@ -168,7 +163,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Promote standbys by force",
         description: "Each volume continues from its last complete snapshot, without the primary's later \
                       writes. Make sure that the other site no longer uses it.",
-        request: "POST /failover/promote?force=true",
+        is_forced: true,
         command: "mirror promote --force",
         confirm: Some("force"),
         ..PROMOTE
@@ -180,7 +175,6 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "Each volume must be detached, and gets the content of the other cluster's primary. \
                       A snapshot and a backup keep its diverged data.",
         operation: "mirrors_rejoin",
-        request: "POST /failover/rejoin",
         command: "mirror rejoin",
         fields: &[NAMES, TENANT, GROUP, SELECTOR, ALL, REMOTE],
         confirm: Some("rejoin"),
@@ -192,7 +186,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the mirror {mirror}",
         description: "Its volume, snapshots and backups are kept. A standby is no longer updated.",
         operation: "mirrors_delete",
-        request: "DELETE /mirrors/{mirror}",
+        names: &["{mirror}"],
         command: "mirror delete {mirror}",
         confirm: Some("{mirror}"),
         ..ON_MIRRORS

@@ -240,7 +240,7 @@ async fn run(session: &Session, action: &Action, params: &Params) -> api::Result
 mod tests {
     use axum::http::Method;
     use serde_json::{Value, json};
-    use stor_input::settings::{Kind, Rule, Setting};
+    use stor_client::settings::{Kind, Rule, Setting};
 
     use super::*;
 
@@ -248,28 +248,26 @@ mod tests {
         all().find(|action| action.id == id).unwrap()
     }
 
+    fn request(action: &Action, params: &Params) -> (Method, String, Option<Value>) {
+        let call = action.call(params).unwrap();
+        let body = call.body.map(|body| serde_json::from_slice(&body).unwrap());
+        (call.method, call.path.replace("/api/v1", ""), body)
+    }
+
     #[test]
     fn every_action_is_the_operation_that_it_names() {
-        let document = stor_rest::openapi();
-        let shape = |path: &str| {
-            path.split('/')
-                .map(|part| if part.contains('{') { "*" } else { part })
-                .collect::<Vec<_>>()
-                .join("/")
-        };
+        let params = Params::default();
         for action in all() {
-            let (method, path) = action.request.split_once(' ').unwrap();
-            let path = path.split('?').next().unwrap();
-            let mut paths = document["paths"].as_object().unwrap().iter();
-            let (_, item) = paths
-                .find(|(documented, _)| shape(documented) == shape(&format!("/api/v1{path}")))
-                .unwrap();
-            assert_eq!(
-                item[method.to_lowercase()]["operationId"],
-                action.operation,
-                "{}",
-                action.id
-            );
+            let names: Vec<_> = action.names.iter().map(|_| "x".to_owned()).collect();
+            let method = api::operation(action.operation, &names).unwrap().method;
+            if !action.current.is_empty() {
+                assert_eq!(action.read_current(&params).unwrap().method, Method::GET);
+            }
+            for field in action.fields {
+                if let field::Kind::NameFrom(list) = field.kind {
+                    assert_eq!(api::operation(list, &[]).unwrap().method, Method::GET);
+                }
+            }
             assert!(
                 method != "DELETE"
                     || action.confirm.is_some()
@@ -329,7 +327,7 @@ mod tests {
         let create = action("volume-create");
         let body = json!({"name": "db1", "size_bytes": 10_u64 << 30, "tags": ["ssd", "fast"], "replicas": 3});
         assert_eq!(
-            create.request(&params).unwrap(),
+            request(create, &params),
             (Method::POST, "/volumes".to_owned(), Some(body))
         );
         assert_eq!(
@@ -346,11 +344,11 @@ mod tests {
     fn secrets_are_in_the_request_and_not_in_the_command() {
         let form = "name=r&url=s3://b&access_key_id=id&secret_access_key=key+&passphrase=+a+b";
         let create = action("remote-create");
-        assert!(create.request(&Params::parse(form.as_bytes())).is_err());
+        assert!(create.call(&Params::parse(form.as_bytes())).is_err());
         let params = Params::parse(format!("{form}&repeated=+a+b").as_bytes());
         let credentials = json!({"access_key_id": "id", "secret_access_key": "key"});
         let body = json!({"name": "r", "url": "s3://b", "credentials": credentials, "passphrase": " a b"});
-        assert_eq!(create.request(&params).unwrap().2, Some(body));
+        assert_eq!(request(create, &params).2, Some(body));
         assert_eq!(
             create.command(&params),
             "storctl remote create r s3://b --credentials-file FILE --passphrase-file FILE"
@@ -404,7 +402,7 @@ mod tests {
             ),
         ] {
             let params = Params::parse(form.as_bytes());
-            assert_eq!(action(id).request(&params).unwrap().2, Some(body));
+            assert_eq!(request(action(id), &params).2, Some(body));
             assert_eq!(action(id).command(&params), command);
         }
     }
@@ -414,7 +412,7 @@ mod tests {
         let params = Params::parse(b"remote=r&volume=v&backup=b&tenant=t");
         let path = "/remotes/r/backups/v/b?tenant=t".to_owned();
         assert_eq!(
-            action("backup-delete").request(&params).unwrap(),
+            request(action("backup-delete"), &params),
             (Method::DELETE, path, None)
         );
     }
@@ -424,7 +422,7 @@ mod tests {
         let params = Params::parse(b"volume=../tokens/a?force=1';reboot");
         let delete = action("volume-delete");
         assert_eq!(
-            delete.request(&params).unwrap().1,
+            request(delete, &params).1,
             "/volumes/..%2Ftokens%2Fa%3Fforce%3D1%27%3Breboot"
         );
         assert_eq!(

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use maud::{Markup, html};
 use stor_api::calls;
 use stor_api::objects::{Controller, JoinTokenSpec, MemberRole, Node, NodeKind, NodeState};
+use stor_api::reads;
 
 use super::field::quote;
 use crate::session::Session;
@@ -18,7 +19,7 @@ pub(super) async fn commands(session: &Session, node: &Node, address: &str) -> a
         );
         return Err(api::problem(409, title));
     }
-    let controllers: Vec<Controller> = session.api.list("/controllers").await?;
+    let controllers: Vec<Controller> = session.api.list(reads::controllers()).await?;
     let spec = JoinTokenSpec {
         role: MemberRole::Node,
         name: node.name.clone(),

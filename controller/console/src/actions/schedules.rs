@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use stor_api::objects::SCHEDULE_PROPERTY;
-use stor_input::settings::Kind::Schedule;
+use stor_client::settings::Kind::Schedule;
 
 use super::definition::{Action, DEFAULTS};
 use super::field::Kind::{NameFrom, Suggested, VolumeName, YesNo};
@@ -10,11 +10,11 @@ use super::field::{Field, required, setting};
 
 const CHANGE: Action = Action {
     operation: "schedules_set",
-    request: "PATCH /schedules/{schedule}",
+    names: &["{schedule}"],
     page: "/ui/schedules/{schedule}",
     ..DEFAULTS
 };
-const CLASS: Field = setting(Schedule, "class").entered_as(NameFrom("/classes"));
+const CLASS: Field = setting(Schedule, "class").entered_as(NameFrom("classes_list"));
 const VOLUME: Field = setting(Schedule, "volume").entered_as(VolumeName);
 const CRON: Field = setting(Schedule, "cron").entered_as(Suggested(&[
     ("0 * * * *", "Every hour"),
@@ -32,7 +32,6 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "Give one of a volume, a class, properties and the catalogue, and at least one number to keep. \
                       With a remote, the numbers count backups.",
         operation: "schedules_create",
-        request: "POST /schedules",
         command: "schedule create {name}",
         fields: &[
             setting(Schedule, "name"),
@@ -42,7 +41,7 @@ pub(super) const ACTIONS: &[Action] = &[
             CLASS,
             setting(Schedule, "selector"),
             setting(Schedule, "catalogue"),
-            setting(Schedule, "remote").entered_as(NameFrom("/remotes")),
+            setting(Schedule, "remote").entered_as(NameFrom("remotes_list")),
             setting(Schedule, "freeze"),
             setting(Schedule, "group"),
             setting(Schedule, "keep"),
@@ -61,12 +60,12 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Add {volume} to a schedule",
         description: "The volume joins the schedule through a property, and leaves the one that it had joined before.",
         operation: "volumes_change",
-        request: "PATCH /volumes/{volume}",
+        names: &["{volume}"],
         command: "volume set {volume} --property stor/schedule={schedule}",
         fields: &[required(
             "schedule",
             "Schedule",
-            NameFrom("/schedules"),
+            NameFrom("schedules_list"),
             "",
             "choose a schedule",
         )],
@@ -80,7 +79,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the schedule {schedule}",
         description: "Its snapshots and backups are kept, and are no longer pruned.",
         operation: "schedules_delete",
-        request: "DELETE /schedules/{schedule}",
+        names: &["{schedule}"],
         command: "schedule delete {schedule}",
         confirm: Some("{schedule}"),
         page: "/ui/schedules",
@@ -92,7 +91,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change the schedule {schedule}",
         description: "The next run deletes the snapshots and backups that the new numbers do not keep.",
         command: "schedule set {schedule}",
-        current: "/schedules/{schedule}",
+        current: "schedules_get",
         fields: &[
             Field {
                 is_required: false,
@@ -138,7 +137,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Run the schedule {schedule}",
         description: "The run counts for retention like any other.",
         operation: "schedules_run",
-        request: "POST /schedules/{schedule}/run",
+        names: &["{schedule}"],
         command: "schedule run {schedule}",
         ..CHANGE
     },

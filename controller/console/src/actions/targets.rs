@@ -18,7 +18,6 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "Exports a detached volume at an unused address, which moves with the gateway. The traffic \
                       is not encrypted.",
         operation: "targets_create",
-        request: "POST /targets",
         command: "target create {name}",
         fields: &[
             required("name", "Name", Text, "", "vm1"),
@@ -52,7 +51,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change target {target}",
         description: "An initiator needs its new secret when it next connects, as it does in a failover.",
         operation: "targets_set",
-        request: "PATCH /targets/{target}",
+        names: &["{target}"],
         command: "target set {target}",
         fields: &[
             optional("allow", "Add initiators", List, "--allow", ""),
@@ -67,7 +66,7 @@ pub(super) const ACTIONS: &[Action] = &[
             SECRET,
             optional("nodes", "Nodes", List, "--node", "all storage nodes").reset_by("[]", "--any-node"),
         ],
-        current: "/targets/{target}",
+        current: "targets_get",
         ..ON_TARGET
     },
     Action {
@@ -76,7 +75,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Secrets of target {target}",
         description: "Each initiator authenticates with its own name and its secret.",
         operation: "targets_secrets",
-        request: "GET /targets/{target}/secrets",
+        names: &["{target}"],
         command: "target describe {target} --show-secrets",
         then: Then::ShowTargetSecrets,
         ..ON_TARGET
@@ -87,12 +86,12 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Move target {target}",
         description: "The initiators pause until they have reconnected.",
         operation: "targets_move",
-        request: "POST /targets/{target}/move",
+        names: &["{target}"],
         command: "target move {target}",
         fields: &[required(
             "node",
             "New gateway",
-            NameFrom("/nodes"),
+            NameFrom("nodes_list"),
             "--to",
             "choose a node",
         )],
@@ -104,7 +103,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete target {target}",
         description: "Connected initiators lose the disk. The volume is kept.",
         operation: "targets_delete",
-        request: "DELETE /targets/{target}",
+        names: &["{target}"],
         command: "target delete {target}",
         confirm: Some("{target}"),
         then: Then::Open("/ui/targets"),

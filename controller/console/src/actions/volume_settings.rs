@@ -6,9 +6,9 @@ use super::field::{optional, required};
 
 const CHANGE: Action = Action {
     operation: "volumes_change",
-    request: "PATCH /volumes/{volume}",
+    names: &["{volume}"],
     command: "volume set {volume}",
-    current: "/volumes/{volume}",
+    current: "volumes_get",
     page: "/ui/volumes/{volume}",
     ..DEFAULTS
 };
@@ -49,7 +49,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Set the checksums of {volume}",
         description: "With checksums, every read is checked, and damage is repaired. The volume may be in use.",
         operation: "volumes_checksums",
-        request: "POST /volumes/{volume}/checksums",
+        names: &["{volume}"],
 
         fields: &[required(
             "checksums",
@@ -92,7 +92,7 @@ pub(super) const ACTIONS: &[Action] = &[
         fields: &[required(
             "class",
             "Class",
-            NameFrom("/classes"),
+            NameFrom("classes_list"),
             "--class",
             "choose a class",
         )],
@@ -104,7 +104,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Set the replica count of {volume}",
         description: "Replicas are added by the placement rules, or the least useful ones are removed.",
         operation: "volumes_replica_count",
-        request: "POST /volumes/{volume}/replica-count",
+        names: &["{volume}"],
         fields: &[required("replicas", "Replicas", Number, "--replicas", "3")],
         ..CHANGE
     },

@@ -16,7 +16,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Create a webhook",
         description: "The leader sends a signed message when a health check appears or clears.",
         operation: "webhooks_create",
-        request: "POST /webhooks",
         command: "webhook create {name} URL",
         fields: &[
             required("name", "Name", Text, "", "on-call"),
@@ -53,7 +52,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Test the webhook {webhook}",
         description: "The leader sends one test message.",
         operation: "webhooks_test",
-        request: "POST /webhooks/{webhook}/test",
+        names: &["{webhook}"],
         command: "webhook test {webhook}",
         then: Then::CheckDelivery,
         ..ON_WEBHOOKS
@@ -64,7 +63,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the webhook {webhook}",
         description: "Its receiver gets no more messages. The cluster forgets its URL and its secret.",
         operation: "webhooks_delete",
-        request: "DELETE /webhooks/{webhook}",
+        names: &["{webhook}"],
         command: "webhook delete {webhook}",
         confirm: Some("{webhook}"),
         ..ON_WEBHOOKS

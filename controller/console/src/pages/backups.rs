@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 use axum::extract::Path;
 use axum::response::{IntoResponse as _, Response};
 use maud::{Markup, html};
-use stor_api::objects::{Backup, BackupJob, CATALOGUE_VOLUME, Page, Remote, Schedule, Status};
+use stor_api::objects::{Backup, BackupJob, CATALOGUE_VOLUME, Remote, Schedule};
+use stor_api::reads::{self, Filter};
 use stor_api::size;
 
 use super::schedules;
@@ -23,8 +24,8 @@ pub(crate) async fn overview(session: Session) -> Response {
 }
 
 async fn overview_content(session: &Session) -> api::Result<Markup> {
-    let remotes: Vec<Remote> = session.api.list("/remotes").await?;
-    let jobs = session.api.list("/backup-jobs").await?;
+    let remotes: Vec<Remote> = session.api.list(reads::remotes()).await?;
+    let jobs = session.api.list(reads::backup_jobs(&Filter::default())).await?;
     Ok(html! {
         h1 { "Backups" }
         (card("Remotes", button(session, "remote-create", &[]), remote_table(session, &remotes)))
@@ -111,7 +112,7 @@ pub(super) fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
 }
 
 async fn schedules_card(session: &Session) -> api::Result<Markup> {
-    let mut schedules: Vec<Schedule> = session.api.list("/schedules").await?;
+    let mut schedules: Vec<Schedule> = session.api.list(reads::schedules()).await?;
     schedules.retain(|schedule| schedule.remote.is_some());
     let table = schedules::table(session, &schedules, "No schedule makes backups yet.");
     Ok(card("Schedules", button(session, "schedule-create", &[]), table))
@@ -119,7 +120,7 @@ async fn schedules_card(session: &Session) -> api::Result<Markup> {
 
 /// Not refreshed by the script, because each listing sends billed requests to the bucket.
 pub(crate) async fn remote(session: Session, Path(name): Path<String>) -> Response {
-    let remote: Remote = match session.api.get(&format!("/remotes/{}", encode(&name))).await {
+    let remote: Remote = match session.api.send(reads::remote(&name)).await {
         Ok(remote) => remote,
         Err(problem) => return session.page(&name, Err(problem)),
     };
@@ -170,23 +171,22 @@ fn details(remote: &Remote) -> Markup {
 async fn backup_page(session: &Session, remote: &str) -> api::Result<Markup> {
     let query = &session.query;
     let is_trash = !query.get("deleted").is_empty();
-    let (shelf, other, other_label) = if is_trash {
-        ("trash", "", "Kept backups")
-    } else {
-        ("backups", "1", "Deleted backups")
+    let filter = Filter {
+        volume: Some(query.get("volume").to_owned()).filter(|name| !name.is_empty()),
+        ..Filter::default()
     };
-    let mut path = format!(
-        "/remotes/{}/{shelf}?limit={PAGE_SIZE}&after={}",
-        encode(remote),
-        encode(query.get("after"))
-    );
-    if !query.get("volume").is_empty() {
-        path.extend(["&volume=", &encode(query.get("volume"))]);
-    }
-    let page: Page<Backup> = session.api.get(&path).await?;
+    let (list, other, other_label) = if is_trash {
+        (reads::deleted_backups(remote, &filter), "", "Kept backups")
+    } else {
+        (reads::backups(remote, &filter), "1", "Deleted backups")
+    };
+    let page = session
+        .api
+        .send(list.limit(PAGE_SIZE).after(query.get("after")))
+        .await?;
     // A tenant may not read the status, and sees every cluster by its ID.
     let own = match session.identity.tenant {
-        None => session.api.get::<Status>("/status").await?.cluster_id,
+        None => session.api.send(reads::status()).await?.cluster_id,
         Some(_) => String::new(),
     };
     Ok(html! {

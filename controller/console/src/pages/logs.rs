@@ -2,7 +2,9 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{Audited, Event, Page};
+use stor_api::calls::Call;
+use stor_api::objects::{Event, Page};
+use stor_api::reads;
 
 use crate::api::{self, encode};
 use crate::session::Session;
@@ -13,11 +15,8 @@ const TIME_FILTERS: [(&str, &str); 2] = [("since", "From (UTC)"), ("until", "Unt
 
 /// The newest events of `object`, or of the cluster if it is empty.
 pub(super) async fn recent_events(session: &Session, object: &str, limit: usize) -> api::Result<Vec<Event>> {
-    let path = format!(
-        "/events?newest_first=true&limit={limit}&object={}",
-        encode(object)
-    );
-    Ok(session.api.get::<Page<Event>>(&path).await?.items)
+    let object = Some(object).filter(|object| !object.is_empty());
+    Ok(session.api.send(reads::recent_events(object, limit)).await?.items)
 }
 
 /// The events of one object for its page. Tenants may not read events.
@@ -36,9 +35,10 @@ pub(super) async fn events_card(session: &Session, object: &str) -> api::Result<
     ))
 }
 
-fn page_query(session: &Session, filters: &[&str]) -> String {
+/// The page of a log that the link selects.
+fn page_of<T>(session: &Session, log: Call<Page<T>>, filters: &[&str]) -> Call<Page<T>> {
     let after: u64 = session.query.get("after").parse().unwrap_or_default();
-    let mut query = format!("newest_first=true&limit={PAGE_SIZE}&after={after}");
+    let mut page = log.newest_first().limit(PAGE_SIZE).after(&after.to_string());
     for &name in filters {
         let value = session.query.get(name);
         // A browser sends a time without a zone, and the console's times are in UTC.
@@ -48,10 +48,10 @@ fn page_query(session: &Session, filters: &[&str]) -> String {
             ""
         };
         if !value.is_empty() {
-            query.extend(["&", name, "=", &encode(value), zone]);
+            page = page.query(name, &format!("{value}{zone}"));
         }
     }
-    query
+    page
 }
 
 /// The filters above the entries. They stay on the page if the API refuses one of them.
@@ -87,11 +87,9 @@ pub(super) fn pager(session: &Session, next: Option<&String>, [to_first, to_next
 
 pub(crate) async fn events(session: Session) -> Response {
     let object = session.query.get("object");
-    let path = format!(
-        "/events?{}",
-        page_query(&session, &["object", "severity", "text", "since", "until"])
-    );
-    let entries = session.api.get(&path).await.map(|page: Page<Event>| {
+    let filters = ["object", "severity", "text", "since", "until"];
+    let page = page_of(&session, reads::event_log(), &filters);
+    let entries = session.api.send(page).await.map(|page| {
         html! {
             (widgets::events(&page.items, "No events match."))
             (pager(&session, page.next.as_ref(), ["Newest", "Older"]))
@@ -109,8 +107,8 @@ pub(crate) async fn events(session: Session) -> Response {
 }
 
 pub(crate) async fn audit(session: Session) -> Response {
-    let path = format!("/audit?{}", page_query(&session, &["text", "since", "until"]));
-    let entries = session.api.get(&path).await.map(|page: Page<Audited>| {
+    let page = page_of(&session, reads::audit(), &["text", "since", "until"]);
+    let entries = session.api.send(page).await.map(|page| {
         let rows = page.items.iter().map(|entry| {
             [widgets::time(&entry.time), text(&entry.who), text(&entry.origin), text(&entry.change), text(&entry.outcome), html! { code { (text(&entry.request)) } }]
         });

@@ -4,6 +4,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::maintenance::Rebalance;
 use stor_api::objects::{Engine, EngineRollout, Status};
+use stor_api::reads::{self, Filter};
 
 use super::overview;
 use crate::actions::button;
@@ -19,7 +20,7 @@ pub(crate) async fn page(session: Session) -> Response {
 }
 
 async fn content(session: &Session) -> api::Result<Markup> {
-    let status: Status = session.api.get("/status").await?;
+    let status: Status = session.api.send(reads::status()).await?;
     let running = overview::running_work(session, &status).await;
     let parts = [rebalance(session).await, engines(session).await];
     Ok(html! {
@@ -34,7 +35,7 @@ async fn rebalance(session: &Session) -> api::Result<Markup> {
         running,
         moving,
         planned,
-    } = session.api.get("/rebalance").await?;
+    } = session.api.send(reads::rebalance()).await?;
     let moves = || moving.iter().chain(&planned);
     let rows = moves().take(MAX_ROWS).enumerate().map(|(index, one)| {
         [
@@ -61,8 +62,8 @@ async fn rebalance(session: &Session) -> api::Result<Markup> {
 }
 
 async fn engines(session: &Session) -> api::Result<Markup> {
-    let rollout: EngineRollout = session.api.get("/engines/rollout").await?;
-    let mut engines: Vec<Engine> = session.api.list("/engines").await?;
+    let rollout: EngineRollout = session.api.send(reads::engine_rollout()).await?;
+    let mut engines: Vec<Engine> = session.api.list(reads::engines(&Filter::default())).await?;
     engines.sort_by_key(|engine| !engine.outdated);
     let outdated = engines.iter().filter(|engine| engine.outdated).count();
     let rows = engines.iter().take(MAX_ROWS).map(|engine| {

@@ -5,10 +5,11 @@ use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::kubernetes::CLAIM;
 use stor_api::objects::{BackupJob, Mirror, MirrorGroup, MirrorState};
+use stor_api::reads;
 
 use super::{backups, logs};
 use crate::actions::button;
-use crate::api::{self, encode};
+use crate::api::{self};
 use crate::session::Session;
 use crate::widgets::{self, badge, card, link, number, optional, sentence, text};
 
@@ -124,8 +125,8 @@ async fn overview(session: &Session) -> api::Result<Markup> {
         "mirror-force",
         "mirror-rejoin",
     ];
-    let mirrors: Vec<Mirror> = session.api.list("/mirrors").await?;
-    let groups: Vec<MirrorGroup> = session.api.list("/mirror-groups").await?;
+    let mirrors: Vec<Mirror> = session.api.list(reads::mirrors()).await?;
+    let groups: Vec<MirrorGroup> = session.api.list(reads::mirror_groups()).await?;
     Ok(html! {
         (widgets::heading("Mirrors", html! { @for id in actions { (button(session, id, &[])) } }))
         section.card { (widgets::table(columns, mirrors.iter().map(row), empty)) }
@@ -139,14 +140,10 @@ pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response
 }
 
 async fn content(session: &Session, name: &str) -> api::Result<Markup> {
-    let mirror: Mirror = session.api.get(&format!("/mirrors/{}", encode(name))).await?;
+    let mirror: Mirror = session.api.send(reads::mirror(name)).await?;
     let job: Option<BackupJob> = match &mirror.job {
         // The job may have been removed since.
-        Some(id) => session
-            .api
-            .get(&format!("/backup-jobs/{}", encode(id)))
-            .await
-            .ok(),
+        Some(id) => session.api.send(reads::backup_job(id)).await.ok(),
         None => None,
     };
     let events = logs::events_card(session, &format!("volume/{name}")).await?;

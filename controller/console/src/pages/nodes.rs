@@ -4,10 +4,11 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::{Disk, Node, NodeKind, NodeLeaving, NodeState, Pool, PoolState};
+use stor_api::reads::{self, Filter};
 
 use super::{logs, pools};
 use crate::actions::button;
-use crate::api::{self, encode};
+use crate::api::{self};
 use crate::session::Session;
 use crate::widgets::{self, badge, bytes, card, chips, optional, table, text};
 
@@ -28,8 +29,8 @@ pub(crate) async fn list(session: Session) -> Response {
 }
 
 async fn list_content(session: &Session) -> api::Result<Markup> {
-    let nodes: Vec<Node> = session.api.list("/nodes").await?;
-    let pools: Vec<Pool> = session.api.list("/pools").await?;
+    let nodes: Vec<Node> = session.api.list(reads::nodes()).await?;
+    let pools: Vec<Pool> = session.api.list(reads::pools()).await?;
     let rows = nodes.iter().map(|node| {
         let pools = pools.iter().filter(|pool| pool.node == node.name);
         let transports = node.transports.iter().filter(|one| one.available);
@@ -71,18 +72,12 @@ pub(crate) async fn detail(session: Session, Path(name): Path<String>) -> Respon
 }
 
 async fn detail_content(session: &Session, name: &str) -> api::Result<Markup> {
-    let encoded = encode(name);
-    let node: Node = session.api.get(&format!("/nodes/{encoded}")).await?;
+    let node: Node = session.api.send(reads::node(name)).await?;
     let is_storage = node.kind == NodeKind::Storage;
-    let mut pools: Vec<Pool> = session.api.list("/pools").await?;
+    let mut pools: Vec<Pool> = session.api.list(reads::pools()).await?;
     pools.retain(|pool| pool.node == name);
     let disks = if is_storage && session.may("nodes_disks") {
-        Some(
-            session
-                .api
-                .list::<Disk>(&format!("/disks?node={encoded}"))
-                .await?,
-        )
+        Some(session.api.list(reads::disks(&Filter::node(name))).await?)
     } else {
         None
     };
@@ -109,7 +104,7 @@ async fn detail_content(session: &Session, name: &str) -> api::Result<Markup> {
         ),
         (
             "Volumes",
-            html! { a href={ "/ui/volumes?node=" (encoded) } { "with a replica or attachment here" } },
+            html! { a href={ "/ui/volumes?node=" (api::encode(name)) } { "with a replica or attachment here" } },
         ),
     ]);
     let events = logs::events_card(session, &format!("node/{name}")).await?;

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{Check, ClusterHistory, Health, IoReport, Pool, Status, Tenant, Volume};
+use stor_api::calls::Call;
+use stor_api::objects::{Check, Health, IoReport, Pool, Status, Tenant};
+use stor_api::reads;
 
 use super::{logs, settings};
 use crate::actions::button;
@@ -27,22 +29,21 @@ pub(crate) async fn page(session: Session) -> Response {
 }
 
 async fn cluster(session: &Session) -> api::Result<Markup> {
-    let status: Status = session.api.get("/status").await?;
+    let status: Status = session.api.send(reads::status()).await?;
     // The health is shown even if the rest is slow or fails, which is most likely during an outage.
-    let io_path = format!("/io?limit={ROWS}");
     let shows_day = session.query.get("range") == "24h";
     let history = async {
         if shows_day {
-            Some(within_limit(session.api.get::<ClusterHistory>("/history")).await)
+            Some(within_limit(session.api.send(reads::history())).await)
         } else {
             None
         }
     };
     let (io, events, running, node_pools, history) = tokio::join!(
-        within_limit(session.api.get::<IoReport>(&io_path)),
+        within_limit(session.api.send(read_busiest())),
         within_limit(logs::recent_events(session, "", ROWS)),
         running_work(session, &status),
-        within_limit(session.api.list::<Pool>("/pools")),
+        within_limit(session.api.list(reads::pools())),
         history,
     );
     let node_pools = node_pools.unwrap_or_default();
@@ -117,10 +118,20 @@ async fn volumes_in_progress(session: &Session, work: &[String]) -> Vec<Summary>
     names.dedup();
     let mut volumes = Vec::new();
     for name in names.into_iter().take(ROWS) {
-        let path = format!("/volumes/{}", api::encode(name));
-        volumes.extend(session.api.get::<Volume>(&path).await.ok().map(Summary::from));
+        volumes.extend(
+            session
+                .api
+                .send(reads::volume(name))
+                .await
+                .ok()
+                .map(Summary::from),
+        );
     }
     volumes
+}
+
+fn read_busiest() -> Call<IoReport> {
+    reads::io(None, ROWS.try_into().unwrap_or(1))
 }
 
 async fn within_limit<T>(part: impl Future<Output = api::Result<T>>) -> api::Result<T> {
@@ -134,13 +145,10 @@ fn or_problem<T>(part: &api::Result<T>, render: impl FnOnce(&T) -> Markup) -> Ma
 }
 
 async fn of_tenant(session: &Session, name: &str) -> api::Result<Markup> {
-    let tenant: Tenant = session
-        .api
-        .get(&format!("/tenants/{}", api::encode(name)))
-        .await?;
-    let io: IoReport = session.api.get(&format!("/io?limit={ROWS}")).await?;
-    let pools: Vec<Pool> = session.api.list("/pools").await?;
-    let status: Status = session.api.get("/status").await?;
+    let tenant: Tenant = session.api.send(reads::tenant(name)).await?;
+    let io: IoReport = session.api.send(read_busiest()).await?;
+    let pools: Vec<Pool> = session.api.list(reads::pools()).await?;
+    let status: Status = session.api.send(reads::status()).await?;
     let running = running_work(session, &status).await;
     let [size, count, snapshots] = settings::quotas(&tenant);
     let pools: std::collections::BTreeSet<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();

@@ -3,13 +3,14 @@
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::{Pool, PoolState};
+use stor_api::reads;
 
 use crate::actions::button;
 use crate::session::Session;
 use crate::widgets::{self, badge, bytes, chips, number, sentence, text};
 
 pub(crate) async fn page(session: Session) -> Response {
-    let pools = session.api.list::<Pool>("/pools").await;
+    let pools = session.api.list(reads::pools()).await;
     let empty = "No pools yet. Create one on the page of a storage node.";
     let content = pools.map(|pools| {
         html! {

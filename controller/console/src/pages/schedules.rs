@@ -4,9 +4,9 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::Schedule;
+use stor_api::reads;
 
 use crate::actions::button;
-use crate::api::encode;
 use crate::session::Session;
 use crate::widgets::{self, badge, card, link, number, optional, text};
 
@@ -66,17 +66,21 @@ pub(super) fn table(session: &Session, schedules: &[Schedule], empty: &str) -> M
 pub(crate) async fn list(session: Session) -> Response {
     let empty =
         "No schedules yet. A schedule takes snapshots or backups at fixed times and deletes its old ones.";
-    let content = session.api.list("/schedules").await.map(|all: Vec<Schedule>| {
-        html! {
-            (widgets::heading("Schedules", button(&session, "schedule-create", &[])))
-            section.card { (table(&session, &all, empty)) }
-        }
-    });
+    let content = session
+        .api
+        .list(reads::schedules())
+        .await
+        .map(|all: Vec<Schedule>| {
+            html! {
+                (widgets::heading("Schedules", button(&session, "schedule-create", &[])))
+                section.card { (table(&session, &all, empty)) }
+            }
+        });
     session.page("Schedules", content)
 }
 
 pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response {
-    let schedule = session.api.get(&format!("/schedules/{}", encode(&name))).await;
+    let schedule = session.api.send(reads::schedule(&name)).await;
     session.page(&name, schedule.map(|schedule| details(&session, &schedule)))
 }
 

@@ -2,27 +2,28 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use serde::de::DeserializeOwned;
-use stor_api::objects::{Class, Controller, ControllerRole, Tenant, Token, Webhook};
+use stor_api::calls::Call;
+use stor_api::objects::{Class, Controller, ControllerRole, Page, Tenant, Token, Webhook};
+use stor_api::reads;
 use stor_api::size;
 
 use crate::actions::button;
 use crate::session::Session;
 use crate::widgets::{self, badge, chips, number, optional, text};
 
-/// A page with one table of the objects at an API path.
-struct List<'a, const N: usize> {
+/// A page with one table of objects.
+struct List<'a, T, const N: usize> {
     title: &'a str,
-    path: &'a str,
+    read: Call<Page<T>>,
     /// The action of the button in the heading.
     create: &'a str,
     columns: [&'a str; N],
     empty: &'a str,
 }
 
-impl<const N: usize> List<'_, N> {
-    async fn page<T: DeserializeOwned>(self, session: &Session, row: impl Fn(&T) -> [Markup; N]) -> Response {
-        let content = session.api.list(self.path).await.map(|items: Vec<T>| {
+impl<T, const N: usize> List<'_, T, N> {
+    async fn page(self, session: &Session, row: impl Fn(&T) -> [Markup; N]) -> Response {
+        let content = session.api.list(self.read).await.map(|items: Vec<T>| {
             html! {
                 (widgets::heading(self.title, button(session, self.create, &[])))
                 section.card { (widgets::table(self.columns, items.iter().map(row), self.empty)) }
@@ -35,7 +36,7 @@ impl<const N: usize> List<'_, N> {
 pub(crate) async fn classes(session: Session) -> Response {
     let list = List {
         title: "Classes",
-        path: "/classes",
+        read: reads::classes(),
         create: "class-create",
         columns: [
             "Name",
@@ -98,7 +99,7 @@ pub(super) fn quotas(tenant: &Tenant) -> [Markup; 3] {
 pub(crate) async fn tenants(session: Session) -> Response {
     let list = List {
         title: "Tenants",
-        path: "/tenants",
+        read: reads::tenants(),
         create: "tenant-create",
         columns: [
             "Name",
@@ -131,7 +132,7 @@ pub(crate) async fn tenants(session: Session) -> Response {
 pub(crate) async fn tokens(session: Session) -> Response {
     let list = List {
         title: "Tokens",
-        path: "/tokens",
+        read: reads::tokens(),
         create: "token-create",
         columns: ["Name", "Role", "Tenant", "Creator", "Created", "Expires", ">"],
         empty: "No tokens.",
@@ -168,40 +169,41 @@ pub(crate) async fn sessions(session: Session) -> Response {
     };
     let columns = ["User", "Role", "Tenant", "Kind", "Started ↓", "Expires", ">"];
     let search = session.query.get("search");
-    let content = session
-        .api
-        .list("/sessions")
-        .await
-        .map(|mut all: Vec<stor_api::objects::Session>| {
-            all.retain(|one| {
-                let fields = format!(
-                    "{} {} {}",
-                    one.label(),
-                    one.role,
-                    one.tenant.as_deref().unwrap_or_default()
-                );
-                fields.to_lowercase().contains(&search.to_lowercase())
-            });
-            all.sort_by(|a, b| b.created.cmp(&a.created));
-            html! {
-                (widgets::heading("Sessions", ""))
-                section.card {
-                    form.filters method="get" action="/ui/sessions" role="search" {
-                        input type="search" name="search" value=(search) aria-label="Search"
-                            placeholder="Search by user, role or tenant" autocomplete="off";
-                        noscript { button { "Search" } }
+    let content =
+        session
+            .api
+            .list(reads::sessions())
+            .await
+            .map(|mut all: Vec<stor_api::objects::Session>| {
+                all.retain(|one| {
+                    let fields = format!(
+                        "{} {} {}",
+                        one.label(),
+                        one.role,
+                        one.tenant.as_deref().unwrap_or_default()
+                    );
+                    fields.to_lowercase().contains(&search.to_lowercase())
+                });
+                all.sort_by(|a, b| b.created.cmp(&a.created));
+                html! {
+                    (widgets::heading("Sessions", ""))
+                    section.card {
+                        form.filters method="get" action="/ui/sessions" role="search" {
+                            input type="search" name="search" value=(search) aria-label="Search"
+                                placeholder="Search by user, role or tenant" autocomplete="off";
+                            noscript { button { "Search" } }
+                        }
+                        div #results { (widgets::table(columns, all.iter().map(row), "No sessions.")) }
                     }
-                    div #results { (widgets::table(columns, all.iter().map(row), "No sessions.")) }
                 }
-            }
-        });
+            });
     session.page("Sessions", content)
 }
 
 pub(crate) async fn webhooks(session: Session) -> Response {
     let list = List {
         title: "Webhooks",
-        path: "/webhooks",
+        read: reads::webhooks(),
         create: "webhook-create",
         columns: [
             "Name",
@@ -232,7 +234,7 @@ pub(crate) async fn webhooks(session: Session) -> Response {
 pub(crate) async fn controllers(session: Session) -> Response {
     let list = List {
         title: "Controllers",
-        path: "/controllers",
+        read: reads::controllers(),
         create: "",
         columns: [
             "Name",

@@ -2,29 +2,30 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{Page, Snapshot, SnapshotCopyState};
+use stor_api::objects::{Snapshot, SnapshotCopyState};
+use stor_api::reads::{self, Filter};
 
 use crate::actions::button;
-use crate::api::encode;
 use crate::session::Session;
 use crate::widgets::{self, badge, bytes, link, text};
 
 const PAGE_SIZE: usize = 50;
 
 pub(crate) async fn page(session: Session) -> Response {
-    let path = format!(
-        "/snapshots?limit={PAGE_SIZE}&after={}",
-        encode(session.query.get("after"))
-    );
-    let content = session.api.get(&path).await.map(|page: Page<Snapshot>| {
-        html! {
-            h1 { "Snapshots" }
-            section.card {
-                (table(&session, &page.items, true))
-                (super::logs::pager(&session, page.next.as_ref(), ["First", "Next"]))
+    let list = reads::snapshots(&Filter::default()).limit(PAGE_SIZE);
+    let content = session
+        .api
+        .send(list.after(session.query.get("after")))
+        .await
+        .map(|page| {
+            html! {
+                h1 { "Snapshots" }
+                section.card {
+                    (table(&session, &page.items, true))
+                    (super::logs::pager(&session, page.next.as_ref(), ["First", "Next"]))
+                }
             }
-        }
-    });
+        });
     session.page("Snapshots", content)
 }
 

@@ -3,10 +3,11 @@
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{Event, Page, Target};
+use stor_api::objects::Target;
+use stor_api::reads;
 
 use crate::actions::button;
-use crate::api::{self, encode};
+use crate::api::{self};
 use crate::session::Session;
 use crate::widgets::{self, badge, card, chips, link, text};
 
@@ -31,12 +32,16 @@ pub(crate) async fn list(session: Session) -> Response {
     ];
     let empty =
         "No targets yet. A target exports a volume over iSCSI or NVMe/TCP to hosts without a satellite.";
-    let content = session.api.list("/targets").await.map(|targets: Vec<Target>| {
-        html! {
-            (widgets::heading("Targets", button(&session, "target-create", &[])))
-            section.card { (widgets::table(columns, targets.iter().map(row), empty)) }
-        }
-    });
+    let content = session
+        .api
+        .list(reads::targets())
+        .await
+        .map(|targets: Vec<Target>| {
+            html! {
+                (widgets::heading("Targets", button(&session, "target-create", &[])))
+                section.card { (widgets::table(columns, targets.iter().map(row), empty)) }
+            }
+        });
     session.page("Targets", content)
 }
 
@@ -45,12 +50,9 @@ pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response
 }
 
 async fn content(session: &Session, name: &str) -> api::Result<Markup> {
-    let path = format!(
-        "/events?newest_first=true&limit=10&object=target/{}",
-        encode(name)
-    );
-    let events: Page<Event> = session.api.get(&path).await?;
-    let details = match session.api.get(&format!("/targets/{}", encode(name))).await {
+    let events = reads::recent_events(Some(&format!("target/{name}")), 10);
+    let events = session.api.send(events).await?;
+    let details = match session.api.send(reads::target(name)).await {
         Ok(target) => details(session, &target),
         // After a failed creation, only the events have the reason.
         Err(problem) if problem.status == 404 && !events.items.is_empty() => {

@@ -3,6 +3,7 @@
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::objects::Volume;
+use stor_api::reads::{self, Filter};
 
 use crate::actions::button;
 use crate::session::Session;
@@ -37,12 +38,16 @@ pub(crate) async fn page(session: Session) -> Response {
         ">",
     ];
     let empty = "The trash is empty.";
-    let content = session.api.list("/trash").await.map(|volumes: Vec<Volume>| {
-        html! {
-            (widgets::heading("Trash", ""))
-            section.card { (widgets::table(columns, volumes.iter().map(row), empty)) }
-        }
-    });
+    let content = session
+        .api
+        .list(reads::deleted_volumes(&Filter::default()))
+        .await
+        .map(|volumes: Vec<Volume>| {
+            html! {
+                (widgets::heading("Trash", ""))
+                section.card { (widgets::table(columns, volumes.iter().map(row), empty)) }
+            }
+        });
     session.page("Trash", content)
 }
 

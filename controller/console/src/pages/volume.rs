@@ -3,13 +3,12 @@
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::{
-    Attachment, AttachmentRole, IoReport, Replica, ScrubState, Snapshot, Volume, VolumeState,
-};
+use stor_api::objects::{Attachment, AttachmentRole, Replica, ScrubState, Volume, VolumeState};
+use stor_api::reads::{self, Filter};
 
 use super::{backups, logs, snapshots, trash};
 use crate::actions::button;
-use crate::api::{self, encode};
+use crate::api::{self};
 use crate::chart;
 use crate::session::Session;
 use crate::widgets::{self, badge, bytes, card, link, optional, text, tone, word};
@@ -19,10 +18,9 @@ pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response
 }
 
 async fn content(session: &Session, name: &str) -> api::Result<Markup> {
-    let encoded = encode(name);
-    let volume: Volume = session.api.get(&format!("/volumes/{encoded}")).await?;
-    let snapshots: Vec<Snapshot> = session.api.list(&format!("/snapshots?volume={encoded}")).await?;
-    let io: IoReport = session.api.get(&format!("/io?volume={encoded}")).await?;
+    let volume = session.api.send(reads::volume(name)).await?;
+    let snapshots = session.api.list(reads::snapshots(&Filter::volume(name))).await?;
+    let io = session.api.send(reads::io(Some(name), 1)).await?;
     let events = logs::events_card(session, &format!("volume/{name}")).await?;
     let params = [("volume", name)];
     let protection = if volume.protected {

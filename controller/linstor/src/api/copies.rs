@@ -7,11 +7,14 @@ use serde::Deserialize;
 use serde_json::json;
 use stor_api::calls;
 use stor_api::name::of_clone;
-use stor_api::objects::{self, RestoreSpec, SnapshotState, Volume, VolumeState};
+use stor_api::objects::{self, RestoreSpec};
+use stor_api::reads;
+use stor_client::goal::{GoalState, Poller, Unmet};
+use stor_client::volume::Cloning;
 
 use super::definitions::{discard, insert, new_record};
 use super::volume_definitions::refuse_encryption;
-use crate::client::{Client, Poll};
+use crate::client::{Client, unmet};
 use crate::input::{Input, Number};
 use crate::model::definition::{Definition, DefinitionRecord, staying};
 use crate::model::filter::{Filter, check_layers};
@@ -180,17 +183,20 @@ pub(super) async fn clone(client: &Client, name: &str, input: &Input<'_>) -> Res
     if let Err(problem) = client.api.send(calls::clone_volume(&source.key, &spec)).await {
         return Err(discard(client, &target, problem.into()).await);
     }
-    let mut poll = Poll::new(CLONE_WAIT);
+    let mut poller = Poller::new(CLONE_WAIT);
     loop {
-        match progress(client, &source.key, &target).await? {
-            Progress::Failed(reason) => {
-                client.delete_record::<DefinitionRecord>(&target.key).await?;
-                return Err(
-                    Error::new(Code::Failed, format!("cannot clone {}", source.name())).because(reason),
-                );
+        let cloning = cloning(client, &source.key, &target).await?;
+        let has_volume = matches!(cloning.clone().placed(), GoalState::Done(_));
+        match poller.step(cloning.cleaned_up()).await {
+            Ok(None) => {}
+            Ok(Some(_)) | Err(Unmet::TimedOut(_)) => break,
+            Err(failure) => {
+                // The definition of a volume that has failed stays, so that the client can delete both.
+                if !has_volume {
+                    client.delete_record::<DefinitionRecord>(&target.key).await?;
+                }
+                return Err(unmet("the clone", failure));
             }
-            Progress::Cloning | Progress::CleaningUp if poll.wait().await => {}
-            _ => break,
         }
     }
     let messages = [Object::Definition.created(target.name())]
@@ -208,37 +214,26 @@ pub(super) async fn clone(client: &Client, name: &str, input: &Input<'_>) -> Res
     Ok(reply)
 }
 
-enum Progress {
-    Cloning,
-    /// The clone is usable, but its temporary snapshot still keeps the source from being deleted.
-    CleaningUp,
-    Complete,
-    Failed(String),
-}
-
-async fn progress(client: &Client, source: &str, target: &Definition) -> Result<Progress> {
-    // The snapshot is read first, because it is deleted after the volume has been created.
-    let snapshot: Option<objects::Snapshot> = client
-        .find(&format!("/snapshots/{source}/{}", of_clone(&target.key)))
-        .await?;
-    let volume: Option<Volume> = client.find(&target.path()).await?;
-    Ok(match (volume.map(|volume| volume.state), snapshot) {
-        (_, Some(snapshot)) if snapshot.state == SnapshotState::Failed => Progress::Failed(snapshot.reason),
-        (Some(VolumeState::Creating), _) | (None | Some(VolumeState::Deleting), Some(_)) => Progress::Cloning,
-        (None | Some(VolumeState::Deleting), None) => {
-            Progress::Failed("`storctl event list` shows the reason.".to_owned())
-        }
-        (Some(_), Some(_)) => Progress::CleaningUp,
-        (Some(_), None) => Progress::Complete,
+async fn cloning<'a>(client: &Client, source: &'a str, target: &'a Definition) -> Result<Cloning<'a>> {
+    Ok(Cloning {
+        source,
+        name: &target.key,
+        snapshot: client
+            .find(reads::snapshot(source, &of_clone(&target.key)))
+            .await?,
+        volume: target.find_volume(client).await?,
     })
 }
 
 pub(super) async fn clone_status(client: &Client, name: &str, target: &str) -> Result<Reply> {
     let target = Definition::get(client, target).await?;
-    let status = match progress(client, &crate::input::stor_name(name)?, &target).await? {
-        Progress::Cloning => "CLONING",
-        Progress::CleaningUp | Progress::Complete => "COMPLETE",
-        Progress::Failed(_) => "FAILED",
+    let status = match cloning(client, &crate::input::stor_name(name)?, &target)
+        .await?
+        .created()
+    {
+        GoalState::Pending(..) | GoalState::Failing(_) => "CLONING",
+        GoalState::Done(_) => "COMPLETE",
+        GoalState::Failed(_) => "FAILED",
     };
     Ok(Reply::object(&json!({"status": status})))
 }

@@ -67,7 +67,7 @@ pub(super) async fn insert(client: &Client, record: DefinitionRecord) -> Result<
 
 /// Removes a new definition whose volume could not be created, so that the client can repeat its request.
 pub(super) async fn discard(client: &Client, definition: &Definition, error: Error) -> Error {
-    let volume = client.find::<serde::de::IgnoredAny>(&definition.path()).await;
+    let volume = definition.find_volume(client).await;
     // After a failure of the controllers, the volume may still appear.
     let is_refused = error.code != Code::Failed && matches!(volume, Ok(None));
     if is_refused

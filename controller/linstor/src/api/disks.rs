@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use stor_api::objects::{Disk, PoolSpec};
+use stor_api::reads::{self, Filter};
 
 use super::pools::{self, Provider};
 use crate::client::Client;
@@ -13,8 +14,8 @@ use crate::model::inventory::Inventory;
 use crate::model::node::Node;
 use crate::reply::{Code, Error, Object, Reply, Result};
 
-async fn unused(client: &Client, path: &str) -> Result<Vec<Disk>> {
-    let mut disks: Vec<Disk> = client.api.list(path).await?;
+async fn unused(client: &Client, filter: &Filter) -> Result<Vec<Disk>> {
+    let mut disks: Vec<Disk> = client.api.list(reads::disks(filter)).await?;
     disks.retain(|disk| disk.in_use.is_empty());
     Ok(disks)
 }
@@ -26,7 +27,10 @@ fn to_json(disk: &Disk) -> Value {
 
 /// Lists the disks in groups of equal size and kind.
 pub(super) async fn list(client: &Client, input: &Input<'_>) -> Result<Reply> {
-    let (disks, inventory) = (unused(client, "/disks").await?, Inventory::load(client).await?);
+    let (disks, inventory) = (
+        unused(client, &Filter::default()).await?,
+        Inventory::load(client).await?,
+    );
     let mut groups: BTreeMap<(u64, bool), BTreeMap<&str, Vec<Value>>> = BTreeMap::new();
     for disk in &disks {
         let nodes = groups.entry((disk.size_bytes, disk.rotational)).or_default();
@@ -41,7 +45,7 @@ pub(super) async fn list(client: &Client, input: &Input<'_>) -> Result<Reply> {
 
 pub(super) async fn list_on(client: &Client, node: &str) -> Result<Reply> {
     let node = Node::get(client, node).await?;
-    let disks = unused(client, &format!("/disks?node={}", node.key())).await?;
+    let disks = unused(client, &Filter::node(node.key())).await?;
     let item = |disk: &Disk| {
         let mut item = to_json(disk);
         if let Some(fields) = item.as_object_mut() {

@@ -1,15 +1,14 @@
 //! Handlers for nodes.
 
 use serde::Deserialize;
-use serde_json::Value;
 use stor_api::calls;
-use stor_api::objects::{
-    Controller, JoinTokenSpec, MemberRole, NodeChange, NodeKind, NodeSpec, NodeState, Page, Pool, Replica,
-};
+use stor_api::objects::{Controller, JoinTokenSpec, MemberRole, NodeChange, NodeKind, NodeSpec, NodeState};
+use stor_api::reads::{self, Filter};
 use stor_api::satellite_command;
+use stor_client::goal::Poller;
 use stor_input::address::DATA_PORT;
 
-use crate::client::{Client, Poll};
+use crate::client::Client;
 use crate::input::{Flag, Input, stor_name};
 use crate::model::node::{self, Interface, Node, NodeRecord};
 use crate::operations::DELETION_TIMEOUT;
@@ -96,14 +95,14 @@ pub(super) async fn create(client: &Client, input: &Input<'_>) -> Result<Reply> 
 
 /// LINSTOR's controller connects to a satellite. Stor's satellite connects to the controllers, with a token.
 async fn join_instructions(client: &Client, node: &Node) -> Result<Entry> {
-    let controllers: Vec<Controller> = client.api.list("/controllers").await?;
+    let controllers: Vec<Controller> = client.api.list(reads::controllers()).await?;
     let spec = JoinTokenSpec {
         role: MemberRole::Node,
         name: node.key().to_owned(),
     };
     let token = client.api.send(calls::create_join_token(&spec)).await?;
     let command = satellite_command::start(
-        &client.api.get(&node.path()).await?,
+        &client.api.send(reads::node(node.key())).await?,
         DATA_PORT,
         &controllers,
         &token,
@@ -177,30 +176,28 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<Reply> {
     let Some(node) = Node::find(client, name).await? else {
         return Ok(Object::Node.already_absent(name));
     };
-    for kind in ["replicas", "attachments"] {
-        let page: Page<Value> = client
-            .api
-            .get(&format!("/{kind}?node={}&limit=1", node.key()))
-            .await?;
-        if !page.items.is_empty() {
-            return Err(
-                Error::new(Code::InUse, format!("node {} still has resources", node.name())).remedy(format!(
-                    "delete them, or move them: linstor node evacuate {}",
-                    node.name()
-                )),
-            );
-        }
+    let filter = Filter::node(node.key());
+    let replicas = client.api.send(reads::replicas(&filter).limit(1)).await?;
+    let attachments = client.api.send(reads::attachments(&filter).limit(1)).await?;
+    if !replicas.items.is_empty() || !attachments.items.is_empty() {
+        return Err(
+            Error::new(Code::InUse, format!("node {} still has resources", node.name())).remedy(format!(
+                "delete them, or move them: linstor node evacuate {}",
+                node.name()
+            )),
+        );
     }
-    let pools: Vec<Pool> = client.api.list(&format!("/pools?node={}", node.key())).await?;
-    for pool in pools.iter().filter(|pool| pool.node == node.key()) {
+    let pools = client.api.list(reads::pools()).await?;
+    let pools: Vec<_> = pools.into_iter().filter(|pool| pool.node == node.key()).collect();
+    for pool in &pools {
         client
             .delete(calls::delete_pool(&pool.name, &pool.node, false))
             .await?;
     }
     // The node releases the disks of its pools before it can be deleted.
-    let mut poll = Poll::new(DELETION_TIMEOUT);
+    let mut poller = Poller::new(DELETION_TIMEOUT);
     while let Err(error) = client.delete(calls::delete_node(node.key(), false)).await {
-        if pools.is_empty() || !node.is_online() || !poll.wait().await {
+        if pools.is_empty() || !node.is_online() || !poller.pause().await {
             return Err(error);
         }
     }
@@ -213,11 +210,14 @@ pub(super) async fn lost(client: &Client, name: &str) -> Result<Reply> {
         return Ok(Object::Node.already_absent(name));
     };
     client.api.send(calls::lose_node(node.key())).await?;
-    let mut poll = Poll::new(DELETION_TIMEOUT);
+    let mut poller = Poller::new(DELETION_TIMEOUT);
     loop {
-        let replicas: Vec<Replica> = client.api.list(&format!("/replicas?node={}", node.key())).await?;
+        let replicas = client
+            .api
+            .list(reads::replicas(&Filter::node(node.key())))
+            .await?;
         let Some(replica) = replicas.first() else { break };
-        if !poll.wait().await {
+        if !poller.pause().await {
             return Err(Error::new(
                 Code::Busy,
                 format!("node {} is declared lost, but is not deleted yet", node.name()),

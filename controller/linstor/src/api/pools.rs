@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::json;
 use stor_api::calls;
-use stor_api::objects::{self, PoolChange, PoolSpec, PoolState};
+use stor_api::objects::{PoolChange, PoolSpec, PoolState};
+use stor_api::reads;
+use stor_client::goal::Poller;
 
-use crate::client::{Client, Poll};
+use crate::client::{Client, step};
 use crate::input::{Flag, Input, stor_name};
 use crate::model::inventory::Inventory;
 use crate::model::node::Node;
@@ -178,11 +180,10 @@ pub(super) async fn create_on(
         .await?;
     let mut entries = vec![Object::Pool.created(name).on(node.name())];
     entries.extend(warnings);
-    let (path, mut poll) = (pool::path(node.key(), &key), Poll::new(WORK_TIMEOUT));
+    let mut poller = Poller::new(WORK_TIMEOUT);
     loop {
-        let pool: objects::Pool = client.api.get(&path).await?;
+        let pool = client.api.send(reads::pool(&key, node.key())).await?;
         match pool.state {
-            PoolState::Ready => return Ok(entries),
             PoolState::Failed => {
                 client.delete(calls::delete_pool(&key, node.key(), false)).await?;
                 let message = format!("cannot create storage pool {name} on node {}", node.name());
@@ -193,7 +194,17 @@ pub(super) async fn create_on(
                     .push(Entry::not_connected(node.name()).details("It opens the pool when it connects."));
                 return Ok(entries);
             }
-            PoolState::Offline | PoolState::Pending => poll.wait_for("the creation of the pool", "").await?,
+            PoolState::Ready | PoolState::Offline | PoolState::Pending => {}
+        }
+        if step(
+            &mut poller,
+            "the creation of the pool",
+            stor_client::pool::ready(pool),
+        )
+        .await?
+        .is_some()
+        {
+            return Ok(entries);
         }
     }
 }
@@ -261,12 +272,12 @@ pub(super) async fn delete(client: &Client, node: &str, name: &str) -> Result<Re
         return Ok(Object::Pool.already_absent(name));
     };
     // The node may still be removing the data of volumes that were deleted just now.
-    let mut poll = Poll::new(crate::operations::DELETION_TIMEOUT / 3);
+    let mut poller = Poller::new(crate::operations::DELETION_TIMEOUT / 3);
     while let Err(error) = client
         .delete(calls::delete_pool(&native.name, &native.node, false))
         .await
     {
-        if error.code == Code::Forbidden || native.replicas > 0 || !poll.wait().await {
+        if error.code == Code::Forbidden || native.replicas > 0 || !poller.pause().await {
             return Err(error);
         }
     }

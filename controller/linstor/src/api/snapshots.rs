@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use stor_api::calls;
-use stor_api::objects::{self, SnapshotSpec, SnapshotState, SnapshotsSpec};
+use stor_api::objects::{SnapshotSpec, SnapshotState, SnapshotsSpec};
+use stor_api::reads;
+use stor_client::snapshot;
 
-use crate::client::{Client, Poll};
+use crate::client::{Client, unmet};
 use crate::input::{Input, stor_name};
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::inventory::Inventory;
@@ -162,24 +164,14 @@ async fn take(client: &Client, requests: &[Create]) -> Result<Reply> {
             })
             .await?;
     }
-    let mut poll = Poll::new(WORK_TIMEOUT);
     for (volume, name, _) in &planned {
-        loop {
-            let snapshot: objects::Snapshot = client.api.get(&format!("/snapshots/{volume}/{name}")).await?;
-            match snapshot.state {
-                SnapshotState::Ready => break,
-                SnapshotState::Creating => {
-                    poll.wait_for(&format!("snapshot {volume}@{name}"), &snapshot.reason)
-                        .await?;
-                }
-                SnapshotState::Failed | SnapshotState::Deleting => {
-                    return Err(
-                        Error::new(Code::Failed, format!("snapshot {volume}@{name} has failed"))
-                            .because(snapshot.reason),
-                    );
-                }
-            }
-        }
+        let title = format!("{volume}@{name}");
+        let ready = client.wait_for(WORK_TIMEOUT, reads::snapshot(volume, name), |found| {
+            snapshot::ready(&title, found)
+        });
+        ready
+            .await?
+            .map_err(|cause| unmet(&format!("snapshot {title}"), cause))?;
     }
     Ok(Reply::created(entries))
 }
@@ -201,17 +193,15 @@ pub(super) async fn delete(client: &Client, name: &str, snapshot: &str, input: &
     client
         .delete(calls::delete_snapshot(&found.native.volume, &found.native.name))
         .await?;
-    let mut poll = Poll::new(DELETION_TIMEOUT);
-    while client
-        .find(&found.path())
+    let read = reads::snapshot(&found.native.volume, &found.native.name);
+    if client
+        .wait_for(DELETION_TIMEOUT, read, snapshot::deleted)
         .await?
-        .is_some_and(|now: objects::Snapshot| now.id == found.native.id)
+        .is_err()
     {
-        if !poll.wait().await {
-            return Ok(Reply::ok([Entry::warning(
-                "the deletion continues in the background",
-            )]));
-        }
+        return Ok(Reply::ok([Entry::warning(
+            "the deletion continues in the background",
+        )]));
     }
     Ok(Reply::ok([Object::Snapshot.deleted(found.name())]))
 }

@@ -4,9 +4,11 @@ use serde::Deserialize;
 use stor_api::calls;
 use stor_api::objects::{Attachment, AttachmentState, VolumeChange};
 use stor_api::size;
+use stor_client::goal::{GoalState, Poller};
+use stor_client::volume;
 
 use super::check_volume_number;
-use crate::client::{Client, Poll};
+use crate::client::{Client, step};
 use crate::input::{Input, Number};
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::operations::WORK_TIMEOUT;
@@ -162,25 +164,29 @@ async fn resize(client: &Client, definition: &Definition, bytes: u64) -> Result<
         .send(calls::change_volume(&definition.key, &change))
         .await?;
     release_dead_hosts(client, definition).await?;
-    let mut poll = Poll::new(WORK_TIMEOUT);
+    let (mut poller, what) = (
+        Poller::new(WORK_TIMEOUT),
+        format!("the resize of {}", definition.name()),
+    );
     loop {
-        let volume = definition.reload_volume(client).await?;
-        let is_unknown = |one: &Attachment| one.state == AttachmentState::Unknown;
-        let may_report = volume.attachments.iter().any(is_unknown) && poll.elapsed() < RECONNECT_TIMEOUT;
-        if volume.size_bytes >= bytes && volume.growing_on.is_empty() && !may_report {
+        let (found, may_report) = (
+            definition.find_volume(client).await?,
+            poller.elapsed() < RECONNECT_TIMEOUT,
+        );
+        let state = volume::resized_on_devices(&definition.key, bytes, found).and_then(|volume| {
+            let is_unknown = |one: &Attachment| one.state == AttachmentState::Unknown;
+            if may_report && volume.attachments.iter().any(is_unknown) {
+                GoalState::pending(&volume.reason, "a node with the device is offline")
+            } else {
+                GoalState::Done(volume)
+            }
+        });
+        if let Some(volume) = step(&mut poller, &what, state).await? {
             let stuck = volume.attachments.iter().filter(|one| !one.reason.is_empty());
             return Ok(stuck
                 .map(|one| Entry::warning(&one.reason).on(&one.node))
                 .collect());
         }
-        if volume.size_bytes < bytes && volume.growing_to_bytes.is_none() {
-            return Err(Error::new(
-                Code::Failed,
-                format!("the resize of {} was cancelled", definition.name()),
-            ));
-        }
-        poll.wait_for(&format!("the resize of {}", definition.name()), &volume.reason)
-            .await?;
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::objects::{Replica, Volume, VolumeState};
+use stor_api::reads::{self, Filter};
 
 use super::controller::ControllerRecord;
 use super::group::{DEFAULT_GROUP, DEFAULT_KEY, Group};
@@ -87,7 +88,7 @@ impl Definition {
     pub(crate) async fn find(client: &Client, name: &str) -> Result<Option<Self>> {
         let key = stor_name(name)?;
         let record = client.record(&key).await?;
-        let native: Option<Volume> = client.find(&format!("/volumes/{key}")).await?;
+        let native: Option<Volume> = client.find(reads::volume(&key)).await?;
         Ok((record.is_some() || native.is_some()).then(|| Self {
             key,
             record: record.unwrap_or_default(),
@@ -112,7 +113,10 @@ impl Definition {
         let mut records = client.records().await?;
         let volumes: Vec<Volume> = client
             .api
-            .list_first::<Volume, _>("/volumes", if names.is_any() { count } else { usize::MAX })
+            .list_first(
+                reads::volumes(&Filter::default()),
+                if names.is_any() { count } else { usize::MAX },
+            )
             .await?;
         let join = |volume: Volume| Self {
             key: volume.name.clone(),
@@ -135,9 +139,9 @@ impl Definition {
         spelling(&self.record.name, &self.key)
     }
 
-    /// The path of the volume in the native API.
-    pub(crate) fn path(&self) -> String {
-        format!("/volumes/{}", self.key)
+    /// Reads the present state of the volume, if there is one.
+    pub(crate) async fn find_volume(&self, client: &Client) -> Result<Option<Volume>> {
+        client.find(reads::volume(&self.key)).await
     }
 
     /// The volume, unless it has been deleted.
@@ -163,7 +167,7 @@ impl Definition {
 
     /// Reads the volume again, during a wait.
     pub(crate) async fn reload_volume(&self, client: &Client) -> Result<Volume> {
-        let volume = client.find(&self.path()).await?;
+        let volume = self.find_volume(client).await?;
         volume.ok_or_else(|| {
             Error::new(
                 Code::Failed,

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::objects::Class;
+use stor_api::reads;
 
 use super::filter::{Filter, Rules};
 use super::{spelling, uuid};
@@ -45,7 +46,7 @@ impl Group {
         let key = stor_name(name)?;
         let class = match key.as_str() {
             DEFAULT_KEY => None,
-            _ => match client.find(&format!("/classes/{key}")).await? {
+            _ => match client.find(reads::class(&key)).await? {
                 None => return Ok(None),
                 class => class,
             },
@@ -76,7 +77,7 @@ impl Group {
 
     /// All groups, the default one first.
     pub(crate) async fn all(client: &Client) -> Result<Vec<Self>> {
-        let classes: Vec<Class> = client.api.list("/classes").await?;
+        let classes: Vec<Class> = client.api.list(reads::classes()).await?;
         let classes = classes.into_iter().filter(|class| class.spec.name != DEFAULT_KEY);
         let mut records = client.records().await?;
         let join = |class: Option<Class>| {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::name;
 use stor_api::objects::{self, NodeKind, NodeLeaving, NodeState};
+use stor_api::reads;
 
 use super::{flags, spelling, uuid};
 use crate::client::{Client, Record};
@@ -70,7 +71,7 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) async fn find(client: &Client, name: &str) -> Result<Option<Self>> {
         let key = stor_name(name)?;
-        let Some(native) = client.find(&format!("/nodes/{key}")).await? else {
+        let Some(native) = client.find(reads::node(&key)).await? else {
             return Ok(None);
         };
         let record = client.record(&key).await?.unwrap_or_default();
@@ -82,7 +83,7 @@ impl Node {
     }
 
     pub(crate) async fn all(client: &Client) -> Result<Vec<Self>> {
-        let natives: Vec<objects::Node> = client.api.list("/nodes").await?;
+        let natives: Vec<objects::Node> = client.api.list(reads::nodes()).await?;
         let mut records = client.records().await?;
         let join = |native: objects::Node| Self {
             record: records.remove(&native.name).unwrap_or_default(),
@@ -98,10 +99,6 @@ impl Node {
 
     pub(crate) fn name(&self) -> &str {
         spelling(&self.record.name, self.key())
-    }
-
-    pub(crate) fn path(&self) -> String {
-        format!("/nodes/{}", self.key())
     }
 
     pub(crate) fn is_online(&self) -> bool {

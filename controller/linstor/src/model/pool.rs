@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::objects::{self, PoolState};
+use stor_api::reads;
 
 use super::{spelling, uuid};
 use crate::client::{Client, Record};
@@ -34,11 +35,6 @@ pub(crate) fn is_diskless(pool: &str) -> bool {
     pool.eq_ignore_ascii_case(DISKLESS_POOL)
 }
 
-/// The path of a native pool, given Stor names.
-pub(crate) fn path(node: &str, pool: &str) -> String {
-    format!("/pools/{pool}/nodes/{node}")
-}
-
 /// The name of a pool's annotation, given Stor names.
 pub(crate) fn record_name(node: &str, pool: &str) -> String {
     format!("{pool}@{node}")
@@ -55,7 +51,7 @@ pub(crate) fn not_found(node: &str, pool: &str) -> Error {
 impl Pool {
     pub(crate) async fn find(client: &Client, node: &str, pool: &str) -> Result<Option<Self>> {
         let (node, pool) = (stor_name(node)?, stor_name(pool)?);
-        let Some(native) = client.find(&path(&node, &pool)).await? else {
+        let Some(native) = client.find(reads::pool(&pool, &node)).await? else {
             return Ok(None);
         };
         let record = client
@@ -66,7 +62,7 @@ impl Pool {
     }
 
     pub(crate) async fn all(client: &Client) -> Result<Vec<Self>> {
-        let natives: Vec<objects::Pool> = client.api.list("/pools").await?;
+        let natives: Vec<objects::Pool> = client.api.list(reads::pools()).await?;
         let mut records = client.records().await?;
         let join = |native: objects::Pool| Self {
             record: records

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::objects::{self, SnapshotCopyState, SnapshotState};
+use stor_api::reads::{self, Filter};
 
 use super::definition::Definition;
 use super::inventory::Inventory;
@@ -46,7 +47,7 @@ pub(crate) async fn live(client: &Client, definition: &Definition) -> Result<Vec
     }
     let mut all: Vec<objects::Snapshot> = client
         .api
-        .list(&format!("/snapshots?volume={}", definition.key))
+        .list(reads::snapshots(&Filter::volume(&definition.key)))
         .await?;
     all.retain(|snapshot| snapshot.state != SnapshotState::Deleting);
     Ok(all)
@@ -55,7 +56,7 @@ pub(crate) async fn live(client: &Client, definition: &Definition) -> Result<Vec
 impl Snapshot {
     pub(crate) async fn find(client: &Client, definition: &Definition, name: &str) -> Result<Option<Self>> {
         let (volume, key) = (&definition.key, stor_name(name)?);
-        let Some(native) = client.find(&format!("/snapshots/{volume}/{key}")).await? else {
+        let Some(native) = client.find(reads::snapshot(volume, &key)).await? else {
             return Ok(None);
         };
         let record = client
@@ -77,11 +78,8 @@ impl Snapshot {
 
     /// All snapshots, or those of the volume with the given Stor name.
     pub(crate) async fn all(client: &Client, volume: Option<&str>) -> Result<Vec<Self>> {
-        let path = volume.map_or_else(
-            || "/snapshots".to_owned(),
-            |volume| format!("/snapshots?volume={volume}"),
-        );
-        let natives: Vec<objects::Snapshot> = client.api.list(&path).await?;
+        let filter = volume.map_or_default(Filter::volume);
+        let natives = client.api.list(reads::snapshots(&filter)).await?;
         if natives.is_empty() {
             return Ok(Vec::new());
         }
@@ -97,10 +95,6 @@ impl Snapshot {
 
     pub(crate) fn name(&self) -> &str {
         spelling(&self.record.name, &self.native.name)
-    }
-
-    pub(crate) fn path(&self) -> String {
-        format!("/snapshots/{}/{}", self.native.volume, self.native.name)
     }
 
     /// The Stor names of the nodes that hold the snapshot.

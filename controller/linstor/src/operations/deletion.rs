@@ -2,11 +2,13 @@
 
 use stor_api::calls;
 use stor_api::objects::{Replica, Volume, VolumeState};
+use stor_client::goal::{GoalState, Poller};
+use stor_client::volume;
 
 use super::DELETION_TIMEOUT;
 use super::placement::set_replica_count;
 use super::release::{Fence, remove_devices};
-use crate::client::{Client, Poll};
+use crate::client::Client;
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::node::Node;
 use crate::model::snapshot;
@@ -41,8 +43,11 @@ pub(crate) async fn remove_replica(
         .delete(calls::delete_replica(&definition.key, replica.id, false))
         .await?;
     set_replica_count(client, definition, |existing| existing).await?;
-    wait(client, definition, |volume| {
-        volume.replicas.iter().all(|one| one.id != replica.id)
+    wait(client, definition, |volume| match volume {
+        Some(volume) if volume.replicas.iter().any(|one| one.id == replica.id) => {
+            GoalState::pending(&volume.reason, "removing the replica")
+        }
+        _ => GoalState::Done(()),
     })
     .await
 }
@@ -74,7 +79,7 @@ pub(crate) async fn delete_volume(
         return Ok(None);
     }
     client.api.send(calls::retire_volume(&definition.key)).await?;
-    wait(client, definition, |volume| volume.retired).await
+    wait(client, definition, volume::retired).await
 }
 
 /// Deletes a definition with its volume.
@@ -99,25 +104,28 @@ pub(crate) async fn delete_definition(client: &Client, definition: &Definition) 
     if definition.volume().is_none() || definition.record.outlives_volume {
         client.delete_record::<DefinitionRecord>(&definition.key).await?;
     }
-    wait(client, definition, |_| false).await
+    wait(client, definition, volume::deleted).await
 }
 
-/// Waits until the volume is gone or `is_done` holds for it.
+/// Waits for a goal of the volume. Returns a warning if that takes too long.
 async fn wait(
     client: &Client,
     definition: &Definition,
-    is_done: impl Fn(&Volume) -> bool,
+    goal: impl Fn(Option<Volume>) -> GoalState<()>,
 ) -> Result<Option<Entry>> {
     let id = definition.native.as_ref().map(|volume| &volume.id);
-    let mut poll = Poll::new(DELETION_TIMEOUT);
+    let mut poller = Poller::new(DELETION_TIMEOUT);
     loop {
-        let found: Option<Volume> = client.find(&definition.path()).await?;
-        let Some(volume) = found.filter(|volume| Some(&volume.id) == id && !is_done(volume)) else {
+        let found = definition
+            .find_volume(client)
+            .await?
+            .filter(|volume| Some(&volume.id) == id);
+        let (GoalState::Pending(status, _), Some(volume)) = (goal(found.clone()), found) else {
             return Ok(None);
         };
-        if waits_for_offline_nodes(client, &volume).await? || !poll.wait().await {
+        if waits_for_offline_nodes(client, &volume).await? || !poller.pause().await {
             return Ok(Some(
-                Entry::warning("the deletion continues in the background").details(&volume.reason),
+                Entry::warning("the deletion continues in the background").details(status),
             ));
         }
     }

@@ -18,13 +18,13 @@ use stor_api::name::linstor::{DRBD_NAME_PROPERTY, FILESYSTEM_PROPERTY};
 use stor_api::objects::{
     Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Volume, VolumeChange, VolumeState,
 };
+use stor_client::attachment;
+use stor_client::goal::Poller;
 
 use super::WORK_TIMEOUT;
 use super::placement::wait_until_created;
-use super::release::{
-    Fence, RECONNECT_TIMEOUT, attach, attachment_on, enforce_single_writer, in_use, release,
-};
-use crate::client::{Client, Poll};
+use super::release::{Fence, RECONNECT_TIMEOUT, attach, enforce_single_writer, in_use, release};
+use crate::client::{Client, step};
 use crate::input::is_true;
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::node::Node;
@@ -212,8 +212,8 @@ pub(crate) async fn follow_two_primaries(
 }
 
 async fn wait_until_online(client: &Client, node: &Node) -> Result<()> {
-    let mut poll = Poll::new(RECONNECT_TIMEOUT);
-    while poll.wait().await {
+    let mut poller = Poller::new(RECONNECT_TIMEOUT);
+    while poller.pause().await {
         if Node::get(client, node.key()).await?.is_online() {
             return Ok(());
         }
@@ -269,10 +269,15 @@ async fn wait_for_device(
         )
         .because(cause)
     };
-    let (mut poll, mut attached_at) = (Poll::new(WORK_TIMEOUT), None);
+    let what = format!("the attach of {} on node {node}", definition.name());
+    let (mut poller, mut attached_at) = (Poller::new(WORK_TIMEOUT), None);
     loop {
         let volume = definition.reload_volume(client).await?;
-        let own = attachment_on(&volume, node).ok_or_else(|| failed("The volume was detached again."))?;
+        let state = attachment::linked(&definition.key, node, Some(volume.clone()));
+        let Some(own) = attachment::on(&volume, node) else {
+            step(&mut poller, &what, state).await?;
+            continue;
+        };
         // Of two concurrent requests for different nodes, the later one yields: it is the secondary.
         let primary = volume
             .attachments
@@ -299,20 +304,10 @@ async fn wait_for_device(
                 "run `storctl node check {node}`, and detach the volume there"
             )));
         }
-        if volume
-            .open_on
-            .iter()
-            .chain(&volume.idle_on)
-            .any(|one| one == node)
-            && !own.device.is_empty()
-            && own.state != AttachmentState::Detaching
-        {
+        if step(&mut poller, &what, state).await?.is_some() {
             return Ok(None);
         }
-        if own.state == AttachmentState::Failed {
-            return Err(failed(&own.reason));
-        }
-        let elapsed = poll.elapsed();
+        let elapsed = poller.elapsed();
         if own.state == AttachmentState::Attached
             && *attached_at.get_or_insert(elapsed) + REPORT_TIMEOUT < elapsed
         {
@@ -324,10 +319,5 @@ async fn wait_for_device(
                 Ok(Some(error.into_warning()))
             };
         }
-        poll.wait_for(
-            &format!("the attach of {} on node {node}", definition.name()),
-            &own.reason,
-        )
-        .await?;
     }
 }

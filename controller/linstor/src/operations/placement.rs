@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 
 use stor_api::calls;
 use stor_api::objects::{
-    Pool, ReplicaCountChange, ReplicaSpec, ReplicaState, RestoreSpec, Volume, VolumeSpec, VolumeState,
+    Pool, ReplicaCountChange, ReplicaSpec, RestoreSpec, Volume, VolumeSpec, VolumeState,
 };
+use stor_api::reads;
+use stor_client::volume;
 
 use super::WORK_TIMEOUT;
-use crate::client::{Client, MAX_ATTEMPTS, Poll};
+use crate::client::{Client, MAX_ATTEMPTS, unmet};
 use crate::input::stor_name;
 use crate::model::definition::{Definition, DefinitionRecord, staying};
 use crate::model::filter::{Filter, Rules, replica_count};
@@ -113,11 +115,11 @@ async fn allowed_nodes(client: &Client, filter: &Filter) -> Result<Option<BTreeS
         )));
     }
     if nodes.is_empty() {
-        let pools: Vec<Pool> = client.api.list("/pools").await?;
+        let pools: Vec<Pool> = client.api.list(reads::pools()).await?;
         nodes.extend(pools.into_iter().map(|pool| pool.node));
     }
     for name in avoided {
-        let other: Option<Volume> = client.find(&format!("/volumes/{}", stor_name(name)?)).await?;
+        let other = client.find(reads::volume(&stor_name(name)?)).await?;
         for replica in other.iter().flat_map(|volume| &volume.replicas) {
             nodes.remove(&replica.node);
         }
@@ -223,7 +225,7 @@ async fn add_replicas(
     if target.nodes.is_none() && rules.pool == target.group.class_rules().pool {
         return set_replica_count(client, definition, |existing| existing.max(rules.replicas.into())).await;
     }
-    let mut pools: Vec<Pool> = client.api.list("/pools").await?;
+    let mut pools: Vec<Pool> = client.api.list(reads::pools()).await?;
     pools.retain(|pool| {
         target
             .nodes
@@ -289,23 +291,11 @@ pub(crate) async fn set_replica_count(
 
 /// Waits until the storage of every replica exists. As in LINSTOR, a resync continues afterwards.
 pub(crate) async fn wait_until_created(client: &Client, definition: &Definition) -> Result<Volume> {
-    let mut poll = Poll::new(WORK_TIMEOUT);
-    loop {
-        let volume = definition.reload_volume(client).await?;
-        let is_new = volume.state == VolumeState::Creating;
-        let in_state = |state| volume.replicas.iter().find(|replica| replica.state == state);
-        if let Some(failed) = in_state(ReplicaState::Failed).filter(|_| is_new) {
-            let message = format!(
-                "cannot create resource {} on node {}",
-                definition.name(),
-                failed.node
-            );
-            return Err(Error::new(Code::Failed, message).because(&failed.reason));
-        }
-        if !is_new && in_state(ReplicaState::Creating).is_none() {
-            return Ok(volume);
-        }
-        poll.wait_for(&format!("the creation of {}", definition.name()), &volume.reason)
-            .await?;
-    }
+    let (name, read) = (definition.name(), reads::volume(&definition.key));
+    let created = client.wait_for(WORK_TIMEOUT, read, |found| {
+        volume::created_on_all_nodes(&definition.key, found)
+    });
+    created
+        .await?
+        .map_err(|cause| unmet(&format!("the creation of {name}"), cause))
 }

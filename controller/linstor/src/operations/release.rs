@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use stor_api::calls;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, ReplicaState, Volume};
+use stor_client::attachment;
+use stor_client::goal::{GoalState, Poller};
 
-use crate::client::{Client, Poll};
+use crate::client::{Client, step};
 use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::resource::{Resource, is_in_use};
 use crate::reply::{Code, Entry, Error, Result};
@@ -81,13 +83,6 @@ pub(crate) async fn release_dead_hosts(client: &Client, definition: &Definition)
         .map(drop)
 }
 
-pub(super) fn attachment_on<'a>(volume: &'a Volume, node: &str) -> Option<&'a Attachment> {
-    volume
-        .attachments
-        .iter()
-        .find(|attachment| attachment.node == node)
-}
-
 pub(super) fn in_use(definition: &Definition, node: &str) -> Error {
     Error::new(
         Code::InUse,
@@ -138,7 +133,7 @@ pub(super) async fn release(
     is_selected: impl Fn(&Attachment) -> bool,
     fence: Fence,
 ) -> Result<Vec<String>> {
-    let (mut poll, mut was_offline) = (Poll::new(RECONNECT_TIMEOUT), false);
+    let (mut poller, mut was_offline) = (Poller::new(RECONNECT_TIMEOUT), false);
     let nodes: Vec<String> = loop {
         let volume = definition.reload_volume(client).await?;
         let selected: Vec<&Attachment> = volume.attachments.iter().filter(|one| is_selected(one)).collect();
@@ -148,15 +143,15 @@ pub(super) async fn release(
         }
         let is_busy = |one: &&&Attachment| is_in_use(&volume, one) || one.state == AttachmentState::Attaching;
         let busy = selected.iter().find(is_busy);
-        if let Some(user) = busy.filter(|one| poll.elapsed() >= CLOSE_TIMEOUT && is_in_use(&volume, one)) {
+        if let Some(user) = busy.filter(|one| poller.elapsed() >= CLOSE_TIMEOUT && is_in_use(&volume, one)) {
             return Err(in_use(definition, &user.node).remedy("close or unmount the device there"));
         }
         let is_offline = selected.iter().any(|one| one.state == AttachmentState::Unknown);
         if is_offline && !was_offline {
             // The replicas also need this time to notice that an engine is silent.
-            (poll, was_offline) = (Poll::new(RECONNECT_TIMEOUT), true);
+            (poller, was_offline) = (Poller::new(RECONNECT_TIMEOUT), true);
         }
-        if (busy.is_some() || is_offline) && poll.wait().await {
+        if (busy.is_some() || is_offline) && poller.pause().await {
             continue;
         }
         for Attachment { node, state, .. } in &selected {
@@ -187,14 +182,15 @@ async fn detach(client: &Client, definition: &Definition, nodes: &[String]) -> R
     for node in nodes.iter().rev() {
         client.delete(calls::detach(&definition.key, node, false)).await?;
     }
-    let mut poll = Poll::new(DETACH_TIMEOUT);
+    let mut poller = Poller::new(DETACH_TIMEOUT);
     loop {
         let volume = definition.reload_volume(client).await?;
-        let Some(left) = nodes.iter().find_map(|node| attachment_on(&volume, node)) else {
+        let Some(left) = nodes.iter().find_map(|node| attachment::on(&volume, node)) else {
             return Ok(());
         };
-        let is_withdrawn = !matches!(left.state, AttachmentState::Detaching | AttachmentState::Unknown);
-        if is_withdrawn || (is_in_use(&volume, left) && poll.elapsed() >= CLOSE_TIMEOUT) {
+        let state = attachment::detached(&left.node, Some(&volume));
+        let is_withdrawn = matches!(state, GoalState::Failed(_));
+        if is_withdrawn || (is_in_use(&volume, left) && poller.elapsed() >= CLOSE_TIMEOUT) {
             let refusal =
                 in_use(definition, &left.node).because("The device was opened or requested just now.");
             return Err(match restore(client, definition, &before, nodes).await {
@@ -202,8 +198,7 @@ async fn detach(client: &Client, definition: &Definition, nodes: &[String]) -> R
                 Err(_) => refusal.remedy("a node may still lose the device; use make-available to keep it"),
             });
         }
-        poll.wait_for(&format!("the detach from node {}", left.node), &left.reason)
-            .await?;
+        step(&mut poller, &format!("the detach from node {}", left.node), state).await?;
     }
 }
 
@@ -235,11 +230,11 @@ pub(super) async fn attach(
     definition: &Definition,
     mut spec: AttachmentSpec,
 ) -> Result<bool> {
-    let mut poll = Poll::new(DETACH_TIMEOUT);
+    let mut poller = Poller::new(DETACH_TIMEOUT);
     loop {
         let volume = definition.reload_volume(client).await?;
         spec.formats &= volume.blank;
-        let own = attachment_on(&volume, &spec.node);
+        let own = attachment::on(&volume, &spec.node);
         let obstacle = match own {
             Some(own) if own.state == AttachmentState::Detaching && !is_in_use(&volume, own) => {
                 own.reason.clone()
@@ -261,18 +256,15 @@ pub(super) async fn attach(
                 // The primary role is moving between two other nodes.
                 Err(problem)
                     if matches!(problem.code(), "attached" | "detaching" | "busy")
-                        && poll.elapsed() < CLOSE_TIMEOUT =>
+                        && poller.elapsed() < CLOSE_TIMEOUT =>
                 {
                     problem.title
                 }
                 Err(problem) => return Err(problem.into()),
             },
         };
-        poll.wait_for(
-            &format!("the previous attachment of {}", definition.name()),
-            &obstacle,
-        )
-        .await?;
+        let what = format!("the previous attachment of {}", definition.name());
+        step::<()>(&mut poller, &what, GoalState::Pending(obstacle, None)).await?;
     }
 }
 
@@ -284,7 +276,7 @@ pub(super) async fn enforce_single_writer(client: &Client, definition: &Definiti
     if definition.volume().is_none() {
         return Ok(Vec::new());
     }
-    let (mut poll, mut refusals) = (Poll::new(CLOSE_TIMEOUT), 0);
+    let (mut poller, mut refusals) = (Poller::new(CLOSE_TIMEOUT), 0);
     loop {
         let volume = definition.reload_volume(client).await?;
         let nodes = volume.attachments.iter().map(|one| &one.node);
@@ -296,13 +288,13 @@ pub(super) async fn enforce_single_writer(client: &Client, definition: &Definiti
                 Err(error) if error.code == Code::InUse && refusals < MAX_REFUSALS => refusals += 1,
                 Err(error) => return Ok(vec![error.into_warning()]),
             }
-            poll = Poll::new(CLOSE_TIMEOUT);
+            poller = Poller::new(CLOSE_TIMEOUT);
         } else if users.len() <= 1 {
             if let Some(&user) = users.first() {
                 prevent_return(client, definition, |node| node != user).await?;
             }
             return Ok(Vec::new());
-        } else if !poll.wait().await {
+        } else if !poller.pause().await {
             return Ok(vec![Entry::warning(
                 "several nodes have the device open; they keep it until the next make-available",
             )]);

@@ -62,14 +62,18 @@ mod volume_update;
 mod volumes;
 mod webhooks;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use stor_catalogue::api_token::Role::{Admin, Operator, Viewer};
 use utoipa::openapi::OpenApi;
 
+use crate::auth::authorize::Operation;
 use crate::auth::authorize::TenantAccess::{NoTenants, OwnObjects};
 use crate::routes::{Routes, endpoint};
 use crate::server::leader_proxy::LeaderProxy;
+
+/// The operations that the leader handles.
+pub(crate) static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| leader_routes(None).into_parts().2);
 
 /// Returns the routes that the leader handles, each with its minimum role and the access of tenants.
 pub(crate) fn leader_routes(document: Option<OpenApi>) -> Routes<()> {

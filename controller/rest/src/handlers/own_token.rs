@@ -1,7 +1,5 @@
 //! Handler that describes the caller.
 
-use std::sync::LazyLock;
-
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use stor_api::objects::Identity;
@@ -9,11 +7,10 @@ use stor_api::problem::Problem;
 use stor_catalogue::cluster_name;
 use stor_cluster::cluster::Context;
 
-use crate::auth::authorize::{Authorized, Operation};
+use super::OPERATIONS;
+use crate::auth::authorize::Authorized;
 use crate::extract::{NoParams, Params};
 use crate::response::HandlerResult;
-
-static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| super::leader_routes(None).into_parts().2);
 
 /// Show the caller's name, role and tenant, and the operations that it may call.
 #[utoipa::path(get, path = "/api/v1/own-token", operation_id = "tokens_own", tag = "tokens",

@@ -29,7 +29,7 @@ use super::satellite::Device;
 use super::{Limits, Node, TrimSettings, layout};
 use crate::fields::MKFS_OPTIONS;
 use crate::volume_capability::{DEFAULT_FILE_SYSTEM, FILE_SYSTEMS};
-use crate::wait::Poller;
+use crate::wait::Wait;
 use crate::{nfs, signals};
 
 /// Limits the wait for the device, but not a file system check.
@@ -189,12 +189,12 @@ async fn stage(
     secrets: HashMap<String, String>,
 ) -> Result<(Device, String), Status> {
     let (volume, until) = (&args.volume, Instant::now() + ATTACH_TIMEOUT);
-    let mut poller = Poller::new(until, format!("volume {volume}"));
+    let mut wait = Wait::new(until, format!("volume {volume}"));
     let volume_id = loop {
         match node.satellite.condition(volume).await {
             Ok(Some(reply)) => break reply.volume_id,
-            Ok(None) => poller.wait("it is not attached on this node").await?,
-            Err(failure) => poller.wait(failure.message()).await?,
+            Ok(None) => wait.pause("it is not attached on this node").await?,
+            Err(failure) => wait.pause(failure.message()).await?,
         }
     };
     let request = csi::NodeStageVolumeRequest {

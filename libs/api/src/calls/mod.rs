@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::objects::Plan;
+use crate::objects::{Page, Plan};
 
 mod access;
 mod annotation;
@@ -31,7 +31,6 @@ pub use target::*;
 pub use volume::*;
 
 /// A request to the API whose response is an `R`.
-#[derive(Clone)]
 #[must_use = "a call does nothing until it is sent"]
 pub struct Call<R> {
     /// The HTTP method.
@@ -51,21 +50,68 @@ impl<R> std::fmt::Debug for Call<R> {
     }
 }
 
+impl<R> Clone for Call<R> {
+    fn clone(&self) -> Self {
+        Self {
+            method: self.method.clone(),
+            path: self.path.clone(),
+            body: self.body.clone(),
+            headers: self.headers.clone(),
+            decode: self.decode,
+        }
+    }
+}
+
 impl Call<()> {
-    /// A call to `path` below `/api/v1`, which must be percent-encoded and may have a query. Its response is ignored.
-    pub fn to_path(method: Method, path: &str) -> Self {
+    /// A call to the path with these segments below `/api/v1`. Its response is ignored. Clients use the constructors.
+    pub fn new(method: Method, segments: &[&str]) -> Self {
+        let segments: Vec<String> = segments.iter().map(|text| segment(text)).collect();
         Self {
             method,
-            path: format!("/api/v1{path}"),
+            path: format!("/api/v1/{}", segments.join("/")),
             body: None,
             headers: Vec::new(),
             decode: |_| Ok(()),
         }
     }
+}
 
-    fn new(method: Method, segments: &[&str]) -> Self {
-        let segments: Vec<String> = segments.iter().map(|text| segment(text)).collect();
-        Self::to_path(method, &format!("/{}", segments.join("/")))
+impl<T> Call<Page<T>> {
+    /// The page after a cursor, which is the `next` of another page. An empty one selects the first.
+    pub fn after(self, cursor: &str) -> Self {
+        self.optional("after", Some(cursor).filter(|cursor| !cursor.is_empty()))
+    }
+
+    /// Limits the length of a page.
+    pub fn limit(self, count: usize) -> Self {
+        self.query("limit", &count.to_string())
+    }
+
+    /// Reverses the order of a log.
+    pub fn newest_first(self) -> Self {
+        self.flag("newest_first", true)
+    }
+
+    /// Reads the pages after a cursor with `send`, until there are `count` items. Converts each page before it reads the
+    /// next. Returns `None` if the list has more than `max_pages`.
+    pub async fn collect<U: From<T>, E, F: Future<Output = Result<Page<T>, E>>>(
+        &self,
+        after: &str,
+        count: usize,
+        max_pages: usize,
+        send: impl Fn(Self) -> F,
+    ) -> Result<Option<Vec<U>>, E> {
+        let (mut items, mut after) = (Vec::new(), after.to_owned());
+        for _ in 0..max_pages {
+            let page = send(self.clone().after(&after)).await?;
+            items.extend(page.items.into_iter().map(U::from));
+            match page.next {
+                // The last page of a log repeats the cursor.
+                Some(next) if items.len() < count && next != after => after = next,
+                _ => return Ok(Some(items)),
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -123,7 +169,13 @@ impl<R> Call<R> {
         if is_set { self.query(key, "true") } else { self }
     }
 
-    fn query(mut self, key: &str, value: &str) -> Self {
+    /// Adds a parameter to the query if it has a value.
+    pub fn optional(self, key: &str, value: Option<&str>) -> Self {
+        value.into_iter().fold(self, |call, value| call.query(key, value))
+    }
+
+    /// Adds a parameter to the query.
+    pub fn query(mut self, key: &str, value: &str) -> Self {
         let separator = if self.path.contains('?') { "&" } else { "?" };
         self.path.extend([separator, key, "=", &segment(value)]);
         self

@@ -15,6 +15,8 @@ use tokio::net::TcpListener;
 
 use super::*;
 use crate::calls;
+use crate::calls::segment;
+use crate::objects::Page;
 use crate::objects::{AttachmentSpec, Disk, Plan};
 
 struct Fake {

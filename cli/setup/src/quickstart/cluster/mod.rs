@@ -18,12 +18,13 @@ use stor_api::objects::{
 use super::daemon::{Daemon, quoted};
 use super::directory::{Layout, Record, io_failure};
 use super::liveness::Liveness;
+use super::process;
 use super::topology::{self, POOL, Programs, Size};
-use super::{POLL_INTERVAL, process};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
 use crate::output::{Format, Output, note};
+use crate::wait::Poller;
 
 /// Name of the admin token that is created for the user of this cluster.
 const ADMIN_TOKEN_NAME: &str = "quickstart";
@@ -242,7 +243,7 @@ impl Cluster {
         timeout_message: &str,
         condition: impl AsyncFn() -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
-        let deadline = Instant::now() + limit;
+        let mut poller = Poller::new(limit);
         let mut liveness = Liveness::default();
         loop {
             if condition().await? {
@@ -251,7 +252,7 @@ impl Cluster {
             if liveness.has_exited(daemon.pid().is_some(), Instant::now()) {
                 return Err(daemon.exit_failure());
             }
-            if Instant::now() >= deadline {
+            if !poller.pause().await {
                 let waited = crate::duration::seconds(limit);
                 return Err(Failure::new(
                     Exit::TimedOut,
@@ -259,7 +260,6 @@ impl Cluster {
                 )
                 .help(format!("see its log: {}", daemon.log().display())));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

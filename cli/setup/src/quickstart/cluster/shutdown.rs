@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use stor_api::client::Filter;
 
-use super::{Cluster, Daemon, POLL_INTERVAL, note, process};
+use super::{Cluster, Daemon, note, process};
+use crate::quickstart::POLL_INTERVAL;
 use crate::quickstart::engine::{self, Engine};
 
 /// Time allowed for a satellite to stop. It waits for devices that are in use, drains and flushes, and then

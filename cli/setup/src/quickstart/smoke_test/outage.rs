@@ -14,7 +14,7 @@ use super::{SIZE, StepResult, VOLUME};
 use crate::duration::seconds;
 use crate::error::Failure;
 use crate::quickstart::topology::CLIENT;
-use crate::wait::{PollResult, until};
+use crate::wait::{GoalState, until};
 
 /// Time allowed for the replica to be removed from the in-sync set.
 const EJECTION_TIMEOUT: Duration = Duration::from_mins(1);
@@ -59,9 +59,9 @@ async fn resynced_since(cluster: &Cluster, before: u64) -> Result<u64, Failure> 
             if current != previous {
                 last.set((current, Instant::now()));
             } else if current > 0 && since.elapsed() > COUNTER_STABLE_PERIOD {
-                return Ok(PollResult::Done(current));
+                return Ok(GoalState::Done(current));
             }
-            Ok(PollResult::Pending(format!("{current} so far"), None))
+            Ok(GoalState::Pending(format!("{current} so far"), None))
         },
     )
     .await
@@ -94,9 +94,9 @@ pub(super) async fn kill(cluster: &Cluster, volume: &Volume, access: &VolumeAcce
             let volume = cluster.client().volume(VOLUME).await?;
             let in_set = volume.replicas.iter().any(|r| r.node == node && r.in_sync);
             Ok(if in_set {
-                PollResult::Pending("the replica is still in the in-sync set".to_owned(), None)
+                GoalState::Pending("the replica is still in the in-sync set".to_owned(), None)
             } else {
-                PollResult::Done(())
+                GoalState::Done(())
             })
         },
     )
@@ -163,10 +163,10 @@ async fn wait_until_in_sync(cluster: &Cluster) -> Result<Volume, Failure> {
     until(&cluster.context(RESYNC_TIMEOUT), "resync", || async {
         let volume = cluster.client().volume(VOLUME).await?;
         if volume.state == VolumeState::Healthy && volume.replicas.iter().all(|r| r.in_sync) {
-            return Ok(PollResult::Done(volume));
+            return Ok(GoalState::Done(volume));
         }
         let describe = |r: &Replica| format!("{}: {:?} {}", r.node, r.state, r.reason);
-        Ok(PollResult::Pending(
+        Ok(GoalState::Pending(
             volume
                 .replicas
                 .iter()

@@ -1,7 +1,7 @@
 //! `storctl volume import`.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::ValueHint;
 use futures_util::{StreamExt as _, stream};
@@ -15,7 +15,7 @@ use stor_encryption::{Cipher, DataKey};
 use stor_input::disk_image;
 use tokio::sync::mpsc;
 
-use super::session::{MAX_POLL_INTERVAL, Session};
+use super::session::Session;
 use super::source::Source;
 use super::{CHUNKS_IN_FLIGHT, Chunk, FormatArg, Summary, blocking, cipher, unpack};
 use crate::commands::completion;
@@ -25,6 +25,7 @@ use crate::error::{Exit, Failure};
 use crate::existing::IfExists;
 use crate::key_file::KeyFile;
 use crate::parse::{self, VolumeSize};
+use crate::wait::Poller;
 
 /// How long an import waits for an abandoned one to release the name.
 const NAME_TIMEOUT: Duration = Duration::from_secs(30);
@@ -201,18 +202,20 @@ fn sector_size(context: &Context, source: &Source, requested: Option<u32>) -> Op
 }
 
 async fn start(session: &Session<'_>, request: &ImportRequest) -> Result<Transfer, Failure> {
-    let started = Instant::now();
+    let mut poller = Poller::new(NAME_TIMEOUT);
     loop {
         let result = session
             .retry(async || session.client.send(calls::start_import(request)).await)
             .await;
         match result.as_ref().err().and_then(|failure| failure.problem.as_ref()) {
-            Some(problem) if problem.code() == NAME_BUSY && started.elapsed() < NAME_TIMEOUT => {
+            Some(problem) if problem.code() == NAME_BUSY => {
                 session.report(0, 0, &format!("waiting: {}", problem.title));
             }
             _ => return result,
         }
-        tokio::time::sleep(MAX_POLL_INTERVAL).await;
+        if !poller.pause().await {
+            return result;
+        }
     }
 }
 

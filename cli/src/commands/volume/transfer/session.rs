@@ -11,6 +11,7 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::Output;
 use crate::output::progress::Progress;
+use crate::wait::Poller;
 
 /// Interval between renewals. The leader lets another import take the name after 10 s without one.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
@@ -18,8 +19,6 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 const OUTAGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Time limit for ending a transfer. If it is missed, the leader ends the transfer.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
-const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
-pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One import or export.
 pub(super) struct Session<'a> {
@@ -84,26 +83,29 @@ impl<'a> Session<'a> {
 
     /// Repeats a request while the controllers or a node are unavailable.
     pub(super) async fn retry<T>(&self, request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Failure> {
-        let mut failing_since = None;
+        let mut outage = None;
         loop {
             match request().await.map_err(Failure::from) {
-                Err(failure)
-                    if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
-                        && failing_since.get_or_insert_with(Instant::now).elapsed() < OUTAGE_TIMEOUT =>
-                {
+                Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) => {
                     let cause = failure.detail.lines().last().unwrap_or(&failure.title);
                     self.report(0, 0, &format!("retrying: {cause}"));
+                    if !outage
+                        .get_or_insert_with(|| Poller::new(OUTAGE_TIMEOUT))
+                        .pause()
+                        .await
+                    {
+                        return Err(failure);
+                    }
                 }
                 result => return result,
             }
-            tokio::time::sleep(MAX_POLL_INTERVAL).await;
         }
     }
 
     /// Waits until the transfer has the state `wanted`. This has no time limit while the nodes make progress,
     /// because verification reads the whole volume. The leader fails a snapshot that takes too long.
     pub(super) async fn wait_for(&self, wanted: TransferState, status: &str) -> Result<Transfer, Failure> {
-        let (mut interval, mut reached, mut advanced) = (INITIAL_POLL_INTERVAL, 0, Instant::now());
+        let (mut poller, mut reached, mut advanced) = (Poller::endless(), 0, Instant::now());
         loop {
             let transfer = self
                 .retry(async || self.client.renew_transfer(&self.id).await)
@@ -137,8 +139,7 @@ impl<'a> Session<'a> {
                     &transfer.reason
                 },
             );
-            tokio::time::sleep(interval).await;
-            interval = (interval * 3 / 2).min(MAX_POLL_INTERVAL);
+            poller.pause().await;
         }
     }
 }

@@ -1,12 +1,20 @@
-//! The settings of each kind of object. `storctl apply`, its JSON schema and the console's forms follow these
-//! tables.
+//! The settings of each kind of object. The flags of `storctl`, its files with their JSON schema, and the console's forms
+//! follow these tables.
 
 use serde_json::Value;
+use stor_api::calls::{Call, Method};
+use stor_api::objects::Page;
 
+mod change;
 mod tables;
+mod value;
+mod values;
 
+pub use change::{Change, Request};
 pub use tables::PLACEMENT;
 use tables::{CLASS, NODE, POOL, REMOTE, SCHEDULE, TENANT, VOLUME};
+pub use value::{entries, exact_size, overprovision, tag};
+pub use values::{Values, at, is_internal, misspelled_setting};
 
 /// A kind of object, in the order of creation. Remotes come early, because only their creation tests the secrets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +63,11 @@ impl Kind {
         self.row().1
     }
 
+    /// The first page of the objects of this kind.
+    pub fn list(self) -> Call<Page<Value>> {
+        Call::new(Method::GET, &[self.section()]).returning()
+    }
+
     /// The table of this kind. It starts with the name.
     pub const fn settings(self) -> &'static [Setting] {
         self.row().2
@@ -89,6 +102,8 @@ pub enum Type {
     Switch,
     /// A whole number between two inclusive bounds.
     Count(u64, u64),
+    /// A number of days.
+    Days,
     /// A factor of overprovisioning.
     Factor,
     /// Bytes.
@@ -103,8 +118,8 @@ pub enum Type {
     Millis,
     /// The time for which a deleted volume is kept, in seconds.
     KeepDeleted,
-    /// A list whose order does not matter.
-    Set,
+    /// A list whose order does not matter. The function checks and normalizes an item.
+    Set(fn(&str) -> Result<String, String>),
     /// Keys with their values.
     Properties,
 }
@@ -152,11 +167,13 @@ pub struct Setting {
     pub refers_to: Option<Kind>,
     /// JSON, unless the default is the empty value of the type.
     default: Option<&'static str>,
-    /// The flag of `storctl`. Empty for an argument, and for a setting that no form shows.
+    /// The flag of `storctl`. Empty for an argument, and for a setting that only a file has.
     pub flag: &'static str,
-    /// The label in a form.
+    /// The help of the flag, without the default.
+    pub help: &'static str,
+    /// The label in a form. Empty for a setting that no form shows.
     pub label: &'static str,
-    /// An example in a form, or the default.
+    /// The default in words, or an example for a setting that has none.
     pub hint: &'static str,
     /// The flag of `storctl` that resets the setting, if its own flag cannot.
     pub reset_flag: Option<&'static str>,
@@ -172,6 +189,7 @@ const fn setting(name: &'static str, ty: Type) -> Setting {
         refers_to: None,
         default: None,
         flag: "",
+        help: "",
         label: "",
         hint: "",
         reset_flag: None,
@@ -216,6 +234,10 @@ impl Setting {
         }
     }
 
+    const fn help(self, help: &'static str) -> Self {
+        Self { help, ..self }
+    }
+
     const fn reset_by(mut self, flag: &'static str) -> Self {
         self.reset_flag = Some(flag);
         self
@@ -227,7 +249,7 @@ impl Setting {
             (Some(json), _) => json,
             (None, Type::Text | Type::Checked(_) | Type::Choice(_) | Type::Switch) => r#""""#,
             (None, Type::Flag) => "false",
-            (None, Type::Set) => "[]",
+            (None, Type::Set(_)) => "[]",
             (None, Type::Properties) => "{}",
             (None, _) => "0",
         }
@@ -249,12 +271,4 @@ impl Setting {
         }
         self.path.split_at(before.len()).1
     }
-}
-
-/// A size in the largest unit that needs no rounding.
-pub fn exact_size(bytes: u64) -> String {
-    let mut units = [(40, "Ti"), (30, "Gi"), (20, "Mi"), (10, "Ki")].into_iter();
-    let unit = units.find(|(shift, _)| bytes > 0 && bytes.trailing_zeros() >= *shift);
-    let (shift, unit): (u32, _) = unit.unwrap_or((0, "B"));
-    format!("{}{unit}", bytes >> shift)
 }
