@@ -1,8 +1,10 @@
 //! A data thread's side of the pools' queues (L3). The reactor holds each transfer until it has its turn, and the
 //! engines whose transfers wait long are told that the disk works (L1).
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,14 +27,43 @@ const SUSPICIOUS_AFTER: Duration = Duration::from_secs(1);
 /// The interval at which a busy thread reads the node's rate.
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where a reactor operation is in the queue of its pool, which is given by its index in [`DiskTurns`].
+/// Where a reactor operation is in the queue of its pool.
 #[derive(Debug, Default)]
 pub(super) enum Place {
     /// The operation is new, or does not pass through the queue.
     #[default]
     Outside,
+    /// The pool is given by its index in [`DiskTurns`].
     Waiting(usize, Held),
-    Running(usize, Turn),
+    Running(OwnedTurn),
+}
+
+/// A turn that goes back to its pool when it is dropped.
+#[derive(Debug)]
+pub(super) struct OwnedTurn {
+    turn: Option<Turn>,
+    finished: Finished,
+}
+
+impl Drop for OwnedTurn {
+    fn drop(&mut self) {
+        self.finished.0.borrow_mut().extend(self.turn.take());
+    }
+}
+
+/// The turns that this thread has yet to return to a pool's queue.
+#[derive(Clone, Debug, Default)]
+struct Finished(Rc<RefCell<Vec<Turn>>>);
+
+impl Finished {
+    fn own(&self, turn: Turn) -> Place {
+        let (turn, finished) = (Some(turn), self.clone());
+        Place::Running(OwnedTurn { turn, finished })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
 }
 
 /// What this thread has to tell the queue of one pool. It is collected for a whole iteration, to lock the queue once.
@@ -41,7 +72,7 @@ struct Pool {
     location: PathBuf,
     queue: DiskQueue,
     arrived: Vec<(Request, Held)>,
-    finished: Vec<Turn>,
+    finished: Finished,
     /// The number of this thread's transfers that wait for their turns.
     waiting: usize,
     last_completion: Time,
@@ -87,22 +118,13 @@ impl DiskTurns {
                 location: location.to_owned(),
                 queue: DiskQueue::of(location),
                 arrived: Vec::new(),
-                finished: Vec::new(),
+                finished: Finished::default(),
                 waiting: 0,
                 last_completion: Time::default(),
                 service_time: None,
             });
             self.pools.len() - 1
         })
-    }
-
-    /// Records the completion of an operation. One that was cancelled while it waited still gets a turn later.
-    pub(super) fn finish(&mut self, place: Place) {
-        if let Place::Running(index, turn) = place
-            && let Some(pool) = self.pools.get_mut(index)
-        {
-            pool.finished.push(turn);
-        }
     }
 
     /// Returns what the responses of a loaded pool say about its disk (G6).
@@ -164,7 +186,11 @@ impl Loop<'_> {
                 self.turns.node_rate = (pool.last_completion, node_rate());
             }
             pool.queue.with(|queue, now| {
-                pool.finished.drain(..).for_each(|turn| queue.finish(now, turn));
+                pool.finished
+                    .0
+                    .borrow_mut()
+                    .drain(..)
+                    .for_each(|turn| queue.finish(now, turn));
                 pool.last_completion = queue.last_completion();
                 pool.service_time = queue.service_time(now, self.turns.node_rate.1);
                 for (request, held) in pool.arrived.drain(..) {
@@ -172,7 +198,7 @@ impl Loop<'_> {
                     let place =
                         if let Some(turn) = queue.submit(now, request, || waiter(grants, index, token)) {
                             reactor.release(held);
-                            Place::Running(index, turn)
+                            pool.finished.own(turn)
                         } else {
                             pool.waiting += 1;
                             Place::Waiting(index, held)
@@ -206,17 +232,16 @@ impl Loop<'_> {
     fn start_granted(&mut self) {
         let granted = std::mem::take(&mut *lock(&self.turns.grants.turns));
         for (index, token, turn) in granted {
-            if let Some(pool) = self.turns.pools.get_mut(index) {
-                pool.waiting -= 1;
-            }
-            let running = Place::Running(index, turn);
-            match self.pending.get_mut(token) {
-                Some(operation) => {
-                    if let Place::Waiting(_, held) = std::mem::replace(&mut operation.place, running) {
-                        self.reactor.release(held);
-                    }
-                }
-                None => self.turns.finish(running),
+            let Some(pool) = self.turns.pools.get_mut(index) else {
+                continue;
+            };
+            pool.waiting -= 1;
+            // An operation that was cancelled while it waited still gets a turn.
+            let running = pool.finished.own(turn);
+            if let Some(operation) = self.pending.get_mut(token)
+                && let Place::Waiting(_, held) = std::mem::replace(&mut operation.place, running)
+            {
+                self.reactor.release(held);
             }
         }
     }
@@ -241,7 +266,9 @@ impl Loop<'_> {
                     let works = pool.is_some_and(|pool| now.since(pool.last_completion) < SUSPICIOUS_AFTER);
                     only_waits.entry(operation.key).or_insert(works);
                 }
-                Place::Running(_, turn) if now.since(turn.started()) >= SUSPICIOUS_AFTER => {
+                Place::Running(OwnedTurn { turn: Some(turn), .. })
+                    if now.since(turn.started()) >= SUSPICIOUS_AFTER =>
+                {
                     only_waits.insert(operation.key, false);
                 }
                 Place::Running(..) | Place::Outside => {}

@@ -229,10 +229,9 @@ impl Loop<'_> {
                 }
             }
             WORK => {
-                let Some(Operation { key, work, place }) = self.pending.work.remove(&completion.token) else {
+                let Some(Operation { key, work, .. }) = self.pending.work.remove(&completion.token) else {
                     return;
                 };
-                self.turns.finish(place);
                 let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
                     return;
                 };
