@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::Time;
 use crate::context::{Apply, ApplyResult};
-use crate::feature_version::{DEFAULT_TRASH, GRANTED_ACCESS, NAMED_CAUSES};
+use crate::feature_version::{ATOMIC_CHANGES, DEFAULT_TRASH, GRANTED_ACCESS, NAMED_CAUSES};
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
     expendable, login, mirror, node, pool, recovery, remote, replica, schedule, scrub, signing_key, snapshot,
@@ -235,6 +235,11 @@ commands! {
     } => raise_feature_version(*to);
     /// Records an operation outside the catalogue in the audit log. Changes nothing else.
     Note(args: Note) => note(args);
+    /// Applies several commands in order. If one is rejected, none has an effect.
+    Together {
+        /// The commands. Each gets its own entry in the audit log.
+        actions: Vec<Action>,
+    } => together(actions), since actions.iter().map(Self::required_version).fold(ATOMIC_CHANGES, u32::max);
     /// Starts a rebalance, or changes its limit.
     StartRebalance {
         /// How many replicas may move at a time.
@@ -609,6 +614,16 @@ commands! {
         /// The expected revision.
         expect: Option<u64>,
     } => delete_webhook(name, *expect);
+}
+
+impl Action {
+    /// The commands of [`Self::Together`], or else this one.
+    pub fn parts(&self) -> &[Self] {
+        match self {
+            Self::Together { actions } => actions,
+            _ => std::slice::from_ref(self),
+        }
+    }
 }
 
 impl Apply<'_> {

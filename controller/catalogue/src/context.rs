@@ -4,6 +4,7 @@ use futures_util::future::BoxFuture;
 use sqlx::SqliteConnection;
 
 use crate::Time;
+use crate::command::By;
 use crate::db::{Arguments, Query, query};
 use crate::feature_version::{NEWEST, OLDEST};
 use crate::outcome::{Object, Outcome, Rejected};
@@ -66,11 +67,29 @@ pub(crate) struct Apply<'a> {
     pub dry_run: bool,
     /// The tenant that issued the command, if any. Only its objects are visible.
     pub tenant: Option<&'a str>,
-    /// The client that issued the command, as the audit log names it. `None` in a dry run.
-    pub actor: Option<&'a str>,
+    /// The client that issued the command. `None` in a dry run.
+    pub principal: Option<&'a By>,
 }
 
-impl Apply<'_> {
+impl<'a> Apply<'a> {
+    /// The client as the audit log names it.
+    pub(crate) fn actor(&self) -> Option<&'a str> {
+        self.principal.map(|principal| &*principal.actor)
+    }
+
+    /// Starts writes that [`Self::end_trial`] may undo.
+    pub(crate) async fn begin_trial(&mut self) -> ApplyResult<()> {
+        self.run("SAVEPOINT trial", ()).await
+    }
+
+    /// Keeps or undoes the writes since [`Self::begin_trial`].
+    pub(crate) async fn end_trial(&mut self, keep: bool) -> ApplyResult<()> {
+        if !keep {
+            self.run("ROLLBACK TO trial", ()).await?;
+        }
+        self.run("RELEASE trial", ()).await
+    }
+
     /// Runs a statement that changes rows.
     pub(crate) fn run(
         &mut self,

@@ -22,3 +22,5 @@ pub const GRANTED_ACCESS: u32 = 26;
 pub const ORDERED_SCRUBS: u32 = 26;
 /// A refused peer causes an event, and a demoted mirror or an unfinished snapshot says what to wait for.
 pub const NAMED_CAUSES: u32 = 26;
+/// The commands of one change are applied together or not at all.
+pub const ATOMIC_CHANGES: u32 = 26;

@@ -40,7 +40,7 @@ pub use command::{Action, Command};
 pub use db::Loading;
 pub use objects::*;
 pub use outcome::{Kind, Object, Outcome, Rejected, Reply};
-pub use rehearsal::rehearse;
+pub use rehearsal::{Rehearsal, rehearse};
 pub use state_machine::{apply, check};
 pub use time::Time;
 

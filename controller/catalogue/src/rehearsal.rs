@@ -8,16 +8,25 @@ use stor_replication::ids::VolumeId;
 use crate::db::{Loading, Result};
 use crate::objects::protection::{State, holders, rules};
 use crate::objects::volume;
-use crate::{Command, apply};
+use crate::{Command, Rejected, apply};
 
-/// Applies `commands` from the log position `index` on, and rolls them back. Returns the state before and after them,
-/// with the volumes that they change. A rejected command ends the list. `conn` must be able to write.
-pub fn rehearse(conn: &mut SqliteConnection, index: u64, commands: Vec<Command>) -> Loading<'_, [State; 2]> {
+/// What commands would do.
+#[derive(Debug)]
+pub struct Rehearsal {
+    /// The state before and after them, with the volumes that they change.
+    pub states: [State; 2],
+    /// The rejection that has ended the list, and the position of its command.
+    pub rejection: Option<(usize, Rejected)>,
+}
+
+/// Applies `commands` from the log position `index` on, and rolls them back. `conn` must be able to write.
+pub fn rehearse(conn: &mut SqliteConnection, index: u64, commands: Vec<Command>) -> Loading<'_, Rehearsal> {
     Box::pin(async move {
         let position = volume::changes::position(conn).await?;
-        let mut trial = conn.begin().await?;
-        for (index, command) in (index..).zip(&commands) {
-            if apply(&mut trial, index, command).await?.is_err() {
+        let (mut trial, mut rejection) = (conn.begin().await?, None);
+        for (number, (index, command)) in (index..).zip(&commands).enumerate() {
+            if let Err(rejected) = apply(&mut trial, index, command).await? {
+                rejection = Some((number, rejected));
                 break;
             }
         }
@@ -27,7 +36,8 @@ pub fn rehearse(conn: &mut SqliteConnection, index: u64, commands: Vec<Command>)
         };
         let after = state(&mut trial, &changed).await?;
         trial.rollback().await?;
-        Ok([state(conn, &changed).await?, after])
+        let states = [state(conn, &changed).await?, after];
+        Ok(Rehearsal { states, rejection })
     })
 }
 

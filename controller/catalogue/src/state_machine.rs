@@ -10,7 +10,7 @@ use crate::command::{Action, Command};
 use crate::context::{Apply, ApplyError, ApplyResult, unsupported_version};
 use crate::feature_version::{GRANTED_ACCESS, NEWEST, OLDEST};
 use crate::objects::{cluster, revocation};
-use crate::outcome::Reply;
+use crate::outcome::{Outcome, Reply};
 
 /// Applies the command of log entry `index` inside the caller's transaction. An `Err` is a database error,
 /// and the caller must not commit.
@@ -31,14 +31,44 @@ pub fn apply<'a>(
                 .principal
                 .as_ref()
                 .and_then(|principal| principal.tenant.as_deref()),
-            actor: command.principal.as_ref().map(|principal| &*principal.actor),
+            principal: command.principal.as_ref(),
         };
-        let reply = reply(with_revocations(&mut apply, &command.action).await)?;
-        if let Some(principal) = &command.principal {
-            apply.audit(principal, &command.action, &reply).await?;
+        apply.audited(&command.action).await
+    })
+}
+
+impl Apply<'_> {
+    async fn audited(&mut self, action: &Action) -> Result<Reply, sqlx::Error> {
+        let reply = reply(with_revocations(self, action).await)?;
+        if let Some(principal) = self.principal
+            && !matches!(action, Action::Together { .. })
+        {
+            self.audit(principal, action, &reply).await?;
         }
         Ok(reply)
-    })
+    }
+
+    /// A dry run checks only the first command, because the others need its writes.
+    pub(crate) async fn together(&mut self, actions: &[Action]) -> ApplyResult {
+        if self.dry_run {
+            return match actions.first() {
+                Some(first) => self.action(first).await,
+                None => Ok(Outcome::Changed),
+            };
+        }
+        self.begin_trial().await?;
+        for action in actions {
+            if let Err(rejected) = self.audited(action).await? {
+                self.end_trial(false).await?;
+                if let Some(principal) = self.principal {
+                    self.audit(principal, action, &Err(rejected.clone())).await?;
+                }
+                return Err(rejected.into());
+            }
+        }
+        self.end_trial(true).await?;
+        Ok(Outcome::Changed)
+    }
 }
 
 /// Whether the command can end a grant, or make one again. A new token has a new ID.
@@ -87,7 +117,7 @@ pub fn check<'a>(
             at: &Time::default(),
             dry_run: true,
             tenant,
-            actor: None,
+            principal: None,
         };
         reply(apply.action(action).await)
     })

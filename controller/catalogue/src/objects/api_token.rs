@@ -201,7 +201,7 @@ impl Apply<'_> {
             &new.expires,
             &new.tenant,
             &new.ca_fingerprint,
-            self.actor,
+            self.actor(),
             self.index,
         );
         self.run(ADD_API_TOKEN, values).await?;

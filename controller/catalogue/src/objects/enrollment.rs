@@ -157,7 +157,7 @@ impl Apply<'_> {
         );
         self.run(ADD_TOKEN, values).await?;
         if self.feature_version >= GRANTED_ACCESS {
-            self.run(SET_TOKEN_CREATOR, (self.actor, &new.id)).await?;
+            self.run(SET_TOKEN_CREATOR, (self.actor(), &new.id)).await?;
         }
         let object = Object::new(kind(&new.role), &new.name);
         let message = format!(

@@ -1,11 +1,13 @@
-//! Tests of the retention of the audit log.
+//! Tests of the audit log: its retention, and the entries of a change with several commands.
 
 use stor_catalogue::command::Note;
 
-use super::fixture::Catalogue;
+use super::fixture::{Catalogue, with_volume};
 use crate::apply;
 use crate::audit::{DENIED_REQUEST, MAX_AUDIT_ENTRIES, MAX_DENIAL_ENTRIES};
 use crate::command::{Action, By, Command};
+use crate::outcome::{Outcome, Rejected, Reply};
+use crate::volume::ProtectVolume;
 
 /// Inserts `count` entries directly, and adds five more through commands.
 async fn record(c: &mut Catalogue, name: &str, count: u64) {
@@ -13,6 +15,16 @@ async fn record(c: &mut Catalogue, name: &str, count: u64) {
                 INSERT INTO audit SELECT NULL, '', '', '', '', ?, '' FROM n";
     let fill = sqlx::query(fill).bind(i64::try_from(count).unwrap()).bind(name);
     fill.execute(&mut c.conn).await.unwrap();
+    let note = Action::Note(Note {
+        name: name.into(),
+        outcome: None,
+    });
+    for _ in 0..5 {
+        request(c, note.clone()).await.unwrap();
+    }
+}
+
+async fn request(c: &mut Catalogue, action: Action) -> Reply {
     let command = Command {
         at: "2026-01-01T00:00:00Z".into(),
         principal: Some(By {
@@ -21,15 +33,10 @@ async fn record(c: &mut Catalogue, name: &str, count: u64) {
             request: "GET /".into(),
             tenant: None,
         }),
-        action: Action::Note(Note {
-            name: name.into(),
-            outcome: None,
-        }),
+        action,
     };
-    for _ in 0..5 {
-        c.index += 1;
-        apply(&mut c.conn, c.index, &command).await.unwrap().unwrap();
-    }
+    c.index += 1;
+    apply(&mut c.conn, c.index, &command).await.unwrap()
 }
 
 async fn count(c: &mut Catalogue, name: &str) -> u64 {
@@ -48,4 +55,31 @@ async fn denials_do_not_displace_changes() {
     record(&mut c, DENIED_REQUEST, MAX_AUDIT_ENTRIES).await;
     assert_eq!(count(&mut c, "change").await, MAX_AUDIT_ENTRIES);
     assert_eq!(count(&mut c, DENIED_REQUEST).await, MAX_DENIAL_ENTRIES);
+}
+
+#[tokio::test]
+async fn commands_that_go_together_are_all_applied_or_none() {
+    let mut c = with_volume().await;
+    let protect = |names: [&str; 2]| {
+        let one = |name: &str| {
+            Action::ProtectVolume(ProtectVolume {
+                name: name.into(),
+                expect: None,
+                protected: true,
+            })
+        };
+        Action::Together {
+            actions: names.map(one).into(),
+        }
+    };
+    let before = c.volume("v1").await;
+    let reply = request(&mut c, protect(["v1", "absent"])).await;
+    std::assert_matches!(reply, Err(Rejected::NotFound { .. }));
+    assert_eq!(c.volume("v1").await, before);
+    assert_eq!(count(&mut c, "protect-volume v1 protected=true").await, 0);
+    assert_eq!(count(&mut c, "protect-volume absent protected=true").await, 1);
+
+    assert_eq!(request(&mut c, protect(["v1", "v1"])).await, Ok(Outcome::Changed));
+    assert_ne!(c.volume("v1").await, before);
+    assert_eq!(count(&mut c, "protect-volume v1 protected=true").await, 2);
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::future::BoxFuture;
 use stor_catalogue::audit::DENIED_REQUEST;
 use stor_catalogue::command::{By, Note};
-use stor_catalogue::{Action, Command, Outcome, Reply, protection};
+use stor_catalogue::{Action, Command, Outcome, Rehearsal, Reply};
 
 use super::{Cluster, ClusterError, ReadView, now};
 
@@ -92,11 +92,8 @@ impl Context {
         self.has_committed.load(Ordering::Relaxed)
     }
 
-    /// Returns what protects volumes before and after `actions`, without committing them. Cancel-safe.
-    pub(crate) async fn rehearse(
-        &self,
-        actions: Vec<Action>,
-    ) -> Result<[protection::State; 2], ClusterError> {
+    /// Returns what `actions` would do, without committing them. Cancel-safe.
+    pub(crate) async fn rehearse(&self, actions: Vec<Action>) -> Result<Rehearsal, ClusterError> {
         let command = |action| Command {
             at: now(),
             principal: Some(self.principal.clone()),

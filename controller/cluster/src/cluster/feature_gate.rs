@@ -30,22 +30,26 @@ impl ReadView {
 }
 
 impl Cluster {
+    /// Whether the cluster has at least the feature version `required`.
+    pub(crate) async fn has_feature(&self, required: u32) -> Result<bool, ClusterError> {
+        if self.known_feature_version.load(Ordering::Relaxed) >= required {
+            return Ok(true);
+        }
+        let version = cluster::feature_version(self.session_read_view().await?.rows()).await?;
+        self.known_feature_version.fetch_max(version, Ordering::Relaxed);
+        Ok(version >= required)
+    }
+
     /// Returns the rejection of an action that needs a newer feature version than the cluster has.
     pub(super) async fn reject_unsupported(
         &self,
         by: Option<&By>,
         action: &Action,
     ) -> Result<Option<Rejected>, ClusterError> {
-        let required = action.required_version();
-        if self.known_feature_version.load(Ordering::Relaxed) >= required {
+        if self.has_feature(action.required_version()).await? {
             return Ok(None);
         }
         let mut view = self.session_read_view().await?;
-        let version = cluster::feature_version(view.rows()).await?;
-        self.known_feature_version.fetch_max(version, Ordering::Relaxed);
-        if version >= required {
-            return Ok(None);
-        }
         view.tenant = by.and_then(|by| by.tenant.clone());
         Ok(view.check(action).await?.err())
     }

@@ -246,11 +246,13 @@ impl Cluster {
         let audit = command
             .principal
             .clone()
-            .map(|by| (by, Summary::of(&command.action)));
+            .map(|by| (by, Vec::from_iter(command.action.parts().iter().map(Summary::of))));
         match self.raft.propose_within(command, PROPOSE_TIMEOUT).await {
             Ok(reply) => {
-                if let Some((by, summary)) = audit {
-                    self.log_change(&by, &summary, &reply).await;
+                if let Some((by, summaries)) = audit {
+                    for summary in summaries {
+                        self.log_change(&by, &summary, &reply).await;
+                    }
                 }
                 Ok(reply)
             }

@@ -3,6 +3,7 @@
 
 use futures_util::future::BoxFuture;
 use stor_api::objects::{Consequence, PLAN_CHANGED, PlacementVerdict, Plan};
+use stor_catalogue::feature_version::ATOMIC_CHANGES;
 use stor_catalogue::{Action, Outcome, Rejected};
 use tokio::sync::MutexGuard;
 
@@ -15,7 +16,7 @@ use crate::removal_guard::{self, Evidence, Question};
 /// A change that is ready to be proposed or described.
 #[must_use = "a draft does nothing until the driver has it"]
 pub struct Draft {
-    /// Proposed in this order. The operation has checked that the others can follow the first.
+    /// Applied in this order.
     actions: Vec<Action>,
     plan: Plan,
     has_steps_if_unchanged: bool,
@@ -37,7 +38,7 @@ impl Draft {
         Self::of_several(vec![action], steps)
     }
 
-    /// A change of several commands. If one is rejected, those before it remain.
+    /// A change of several commands. If one is rejected, none has an effect.
     pub fn of_several(actions: Vec<Action>, steps: Vec<String>) -> Self {
         Self {
             has_steps_if_unchanged: actions.len() > 1,
@@ -104,9 +105,19 @@ impl Draft {
                 plan.steps.clear();
                 consequences::add_existing(view, first, &mut plan).await?;
             }
-            Ok(_) => consequences::add(ctx, view, self.actions.clone(), &mut plan).await?,
+            Ok(_) => {
+                let rejected = consequences::add(ctx, view, &self.actions, &mut plan).await?;
+                // The rehearsal sees a newer catalogue than the view, from which the commands were drafted.
+                if let Some(rejected) = rejected.filter(|rejected| !self.is_outdated(rejected)) {
+                    return Ok(Err(rejected));
+                }
+            }
         }
         Ok(Ok(plan))
+    }
+
+    fn is_outdated(&self, rejected: &Rejected) -> bool {
+        matches!(rejected, Rejected::PlacementStale { .. }) || (self.is_stale)(rejected)
     }
 
     /// Ends a dry run with the plan.
@@ -129,18 +140,28 @@ impl Draft {
     }
 
     /// Returns `None` if the draft is out of date.
-    async fn propose(self, ctx: &Context) -> Result<Option<Outcome>> {
-        let (mut outcome, is_single) = (Outcome::Unchanged, self.actions.len() == 1);
-        for action in self.actions {
+    async fn propose(mut self, ctx: &Context) -> Result<Option<Outcome>> {
+        let actions = std::mem::take(&mut self.actions);
+        let (mut outcome, is_single) = (Outcome::Unchanged, actions.len() == 1);
+        for action in together(ctx, actions).await? {
             match ctx.propose(action).await? {
                 Ok(own) => outcome = if is_single { own } else { Outcome::Changed },
-                Err(Rejected::PlacementStale { .. }) => return Ok(None),
-                Err(rejected) if (self.is_stale)(&rejected) => return Ok(None),
+                Err(rejected) if self.is_outdated(&rejected) => return Ok(None),
                 Err(rejected) => return Err((self.explain)(rejected)),
             }
         }
         Ok(Some(outcome))
     }
+}
+
+/// Joins commands into one, unless a controller of the previous release could not apply that.
+pub(super) async fn together(ctx: &Context, actions: Vec<Action>) -> Result<Vec<Action>> {
+    let can_join = actions.len() > 1 && ctx.cluster().has_feature(ATOMIC_CHANGES).await?;
+    Ok(if can_join {
+        vec![Action::Together { actions }]
+    } else {
+        actions
+    })
 }
 
 /// Refuses a plan with a consequence whose ID is not in the list `confirmed`.

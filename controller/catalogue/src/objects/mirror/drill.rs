@@ -23,12 +23,9 @@ impl Apply<'_> {
             return self.create_clones(args).await;
         }
         // A clone may be rejected for the space that the earlier ones have taken.
-        self.run("SAVEPOINT clones", ()).await?;
+        self.begin_trial().await?;
         let result = self.create_clones(args).await;
-        if result.is_err() {
-            self.run("ROLLBACK TO clones", ()).await?;
-        }
-        self.run("RELEASE clones", ()).await?;
+        self.end_trial(result.is_ok()).await?;
         result
     }
 

@@ -191,6 +191,7 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -
         | Action::RecordClusterName { .. }
         | Action::RaiseFeatureVersion { .. }
         | Action::Note(_)
+        | Action::Together { .. }
         | Action::StartRebalance { .. }
         | Action::EndRebalance { .. }
         | Action::UpgradeEngines(_)

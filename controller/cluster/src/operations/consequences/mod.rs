@@ -14,30 +14,32 @@ mod trash;
 use futures_util::future::BoxFuture;
 use stor_api::objects::{ConsequenceKind, Plan};
 use stor_catalogue::outcome::{Kind, Object};
-use stor_catalogue::{Action, Time, snapshot, volume};
+use stor_catalogue::{Action, Rehearsal, Rejected, Time, snapshot, volume};
 
 use super::Result;
 use crate::cluster::{Context, ReadView};
 pub(super) use io::fencing_message;
 pub(super) use reused_name::of_reused_name;
 
-/// Adds to `plan` what the commands of a change mean. The catalogue has accepted the first.
+/// Adds to `plan` what the commands of a change mean. The catalogue has accepted the first. Returns the rejection of a
+/// later one.
 pub(super) fn add<'a>(
     ctx: &'a Context,
     view: &'a mut ReadView,
-    actions: Vec<Action>,
+    actions: &'a [Action],
     plan: &'a mut Plan,
-) -> BoxFuture<'a, Result<()>> {
+) -> BoxFuture<'a, Result<Option<Rejected>>> {
     Box::pin(async move {
         let drafted = std::mem::take(&mut plan.consequences);
-        for action in &actions {
+        for action in actions {
             data::add(view, action, plan).await?;
             io::add(view, action, plan).await?;
             class::add(view, action, plan).await?;
             access::add(view, action, plan).await?;
             trash::add(view, action, plan).await?;
         }
-        for found in protection::compare(ctx, view, actions)
+        let Rehearsal { states, rejection } = ctx.rehearse(actions.to_vec()).await?;
+        for found in protection::compare(ctx, view, actions, &states)
             .await?
             .into_iter()
             .chain(drafted)
@@ -46,7 +48,7 @@ pub(super) fn add<'a>(
                 plan.consequences.push(found);
             }
         }
-        Ok(())
+        Ok(rejection.and_then(|(position, rejected)| (position > 0).then_some(rejected)))
     })
 }
 

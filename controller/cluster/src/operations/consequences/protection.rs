@@ -20,16 +20,16 @@ use crate::operations::mirror::survey::has_standby;
 pub(super) async fn compare(
     ctx: &Context,
     view: &mut ReadView,
-    actions: Vec<Action>,
+    actions: &[Action],
+    states: &[protection::State; 2],
 ) -> Result<Vec<Consequence>> {
     let mut clones = Vec::new();
-    for action in &actions {
+    for action in actions {
         if let Action::CloneVolume(args) = action {
             clones.push(planned_clone(view, args).await?);
         }
     }
-    let states = ctx.rehearse(actions).await?;
-    let [before, after] = &states;
+    let [before, after] = states;
     let mut unchanged = Vec::new();
     if before.rules != after.rules {
         // These are read here, because the rehearsal holds up all other commands.
@@ -38,7 +38,7 @@ pub(super) async fn compare(
         unchanged = protection::holders(view.rows(), &others).await?;
         unchanged.retain(|one| view.may_see(one.tenant.as_ref()));
     }
-    let mut found = losses(&states, &unchanged, ctx.tenant(), Timestamp::now());
+    let mut found = losses(states, &unchanged, ctx.tenant(), Timestamp::now());
     // The messages have only names, which other volumes may have when the user confirms them.
     let ids: BTreeSet<_> = before.holders.iter().map(|one| one.id.to_string()).collect();
     let ids = Vec::from_iter(ids).join(" ");

@@ -20,6 +20,7 @@ use super::select::{Sites, is_whole, named_groups, select};
 use super::survey::{LOOK_TIMEOUT, Local, find_successor};
 use super::{Warnings, conflict, lines};
 use crate::cluster::{Context, ReadView};
+use crate::operations::driver::together;
 use crate::operations::lookup::require_volume;
 use crate::operations::{
     MAX_ATTEMPTS, OperationError, Options, Result, consequences, contended, plan, propose_placed, rollback,
@@ -80,10 +81,10 @@ pub fn switch<'a>(
                     plan.consequences
                         .push(ConsequenceKind::InterruptsIo.because(message));
                 }
-                consequences::add(ctx, &mut ctx.read_view().await?, actions, &mut plan).await?;
+                consequences::add(ctx, &mut ctx.read_view().await?, &actions, &mut plan).await?;
                 return Ok(Switched::Planned(plan));
             }
-            for action in actions {
+            for action in together(ctx, actions).await? {
                 if propose_placed(ctx, action).await?.is_none() {
                     continue 'attempts;
                 }
