@@ -65,16 +65,16 @@ fn router(cluster: Arc<Cluster>, denials: DenialLog) -> Router {
         .route_layer(from_fn(changes::supervise))
         .route_layer(from_fn_with_state(authorizer, authorize::check))
         .route(
-            handlers::backup::PEER_PATH,
-            post(handlers::backup::record_download).with_state(Arc::clone(&cluster)),
+            handlers::cluster::backup::PEER_PATH,
+            post(handlers::cluster::backup::record_download).with_state(Arc::clone(&cluster)),
         )
         .route(
-            handlers::login::PEER_PATH,
-            post(handlers::login::record).with_state(Arc::clone(&cluster)),
+            handlers::access::login::PEER_PATH,
+            post(handlers::access::login::record).with_state(Arc::clone(&cluster)),
         )
         .route(
-            handlers::login::REFUSALS_PATH,
-            post(handlers::login::record_refusal).with_state(Arc::clone(&cluster)),
+            handlers::access::login::REFUSALS_PATH,
+            post(handlers::access::login::record_refusal).with_state(Arc::clone(&cluster)),
         )
         .route(denials::PEER_PATH, post(denials::receive).with_state(cluster))
         .fallback(async |uri: Uri| no_such_path(&uri))

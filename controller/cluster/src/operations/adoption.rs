@@ -13,9 +13,9 @@ use stor_decisions::recovery::{self, AdoptError, AdoptionPlan, Findings, Recover
 use stor_replication::ids::VolumeId;
 use tokio::time::Instant;
 
-use super::accept_rollback::{OlderData, older_data};
 use super::lookup::require_volume;
-use super::{Attempt, Draft, OperationError, Options, Result, Running, run, volume_format};
+use super::replicas::accept_rollback::{OlderData, older_data};
+use super::{Attempt, Draft, OperationError, Options, Result, Running, run, volumes::volume_format};
 use crate::cluster::{Context, ReadView};
 
 /// How long an adoption waits for the nodes to report the replicas of a volume that was just locked. It ends well before

@@ -3,52 +3,23 @@
 //! Each drafts commands from a view of the catalogue, and [`run`] proposes them or ends a dry run with their plan.
 //! Nothing here knows HTTP: REST handlers and reconcilers call the same functions.
 
-mod accept_rollback;
 pub mod adoption;
-pub mod attach;
-pub mod backup;
-pub mod backup_deletion;
-pub mod backup_owners;
-pub mod ceiling;
-pub mod checksums;
-mod class_change;
-pub mod class_timeouts;
+pub mod backups;
 mod consequences;
-mod copies;
-pub mod disks;
 mod driver;
-pub mod engine_rollout;
 mod error;
-pub mod evacuation;
-pub(crate) mod evacuation_plan;
 pub mod expendable;
 pub mod io;
 pub mod lookup;
 pub mod mirror;
-pub mod node_check;
-pub mod node_stop;
-pub mod orphans;
+pub mod nodes;
 mod placing;
-pub mod pool_replace;
-pub mod remote;
-pub(crate) mod remote_request;
-pub mod replica_count;
-mod replica_steps;
+pub mod pools;
 pub mod replicas;
-pub mod restore;
-pub mod restore_in_place;
-mod restore_targets;
-pub mod resync;
-pub mod rollback;
-pub mod schedule;
+pub mod snapshots;
 pub mod target;
 pub mod transfer;
-pub mod transport;
-pub mod trash;
-pub mod volume_create;
-pub mod volume_delete;
-pub mod volume_format;
-pub mod volume_update;
+pub mod volumes;
 pub mod webhook;
 
 use futures_util::future::BoxFuture;

@@ -15,7 +15,7 @@ use stor_replication::ids::SnapshotId;
 
 use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError};
-use crate::operations::{OperationError, restore};
+use crate::operations::{OperationError, snapshots::restore};
 
 /// State kept between passes: when this leader first saw each failed clone. A new leader restarts the
 /// retention time.

@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError, ReadView};
-use crate::operations::{self, remote_request, restore_in_place, rollback};
+use crate::operations::{self, backups::remote_request, backups::restore_in_place, snapshots::rollback};
 
 /// Time between passes.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);

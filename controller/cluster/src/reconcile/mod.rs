@@ -57,7 +57,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use crate::cluster::Cluster;
-use crate::operations::evacuation_plan::{failures, plan_evacuation};
+use crate::operations::nodes::evacuation_plan::{failures, plan_evacuation};
 pub use driver::run_lane;
 pub use rebalance::{plan_rebalance, show_rebalance};
 pub use task::{Lane, Pass, Task, Trigger};

@@ -13,7 +13,7 @@ use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::SnapshotId;
 
 use crate::cluster::{ClusterError, ReadView};
-use crate::operations::{OperationError, restore};
+use crate::operations::{OperationError, snapshots::restore};
 
 /// Returns new placements for stuck restores. `moving` holds the replicas that are being created or deleted.
 pub(super) async fn retry(

@@ -19,7 +19,7 @@ use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError, Context, ReadView};
 use crate::operations::mirror::create_member;
 use crate::operations::mirror::survey::{Local, member_volumes};
-use crate::operations::{OperationError, Options, remote_request};
+use crate::operations::{OperationError, Options, backups::remote_request};
 
 /// How often a cluster without mirrors checks that its unchanged file is still there.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(10);

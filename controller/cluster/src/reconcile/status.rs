@@ -13,7 +13,7 @@ use stor_pki::Identity;
 use stor_raft::MemberInfo;
 
 use crate::cluster::{Cluster, Triage, https};
-use crate::operations::{OperationError, engine_rollout, mirror, schedule, target};
+use crate::operations::{OperationError, backups::schedule, mirror, nodes::engine_rollout, target};
 use crate::security::ca_rotation;
 
 /// Builds the status of the whole cluster. Also returns the volumes that may need attention.

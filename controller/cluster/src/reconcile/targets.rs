@@ -11,7 +11,7 @@ use stor_decisions::target::{Decision, Facts, Failover};
 
 use super::{Pass, Task, Trigger};
 use crate::cluster::{Cluster, ClusterError};
-use crate::operations::transport;
+use crate::operations::volumes::transport;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_INTERVAL: Duration = Duration::from_millis(200);

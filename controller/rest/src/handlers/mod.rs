@@ -1,66 +1,13 @@
 //! The handlers of all API operations, and the route table. Add a new operation to [`leader_routes`].
 
-mod annotation_value;
-mod annotations;
-mod attachments;
-pub(crate) mod backup;
-mod backup_trash;
-mod ca_rotation;
-mod claims;
-mod classes;
-mod clones;
-mod cluster_name;
-mod controllers;
-mod engines;
-mod events;
-mod io;
-mod join_tokens;
-mod log_filter;
-pub(crate) mod login;
-mod metrics;
-mod mirror_groups;
-mod mirrors;
-mod node_check;
-mod node_cordon;
-mod node_drain;
-mod nodes;
-mod oidc;
+pub(crate) mod access;
+mod backups;
+pub(crate) mod cluster;
+mod node;
 pub(crate) mod openapi;
-mod orphans;
-mod own_token;
-mod pool_backing;
-mod pool_disks;
-mod pool_extend;
-mod pool_replace;
-mod pools;
-mod probes;
-mod rebalance;
-mod recovery;
-mod remotes;
-mod replicas;
-mod resync;
-mod rollback;
-mod schedule_spec;
-mod schedules;
-mod scrubs;
-mod sessions;
-mod snapshot_diff;
-mod snapshot_restore;
-mod snapshots;
-mod status;
-mod targets;
-mod tenants;
-mod tokens;
-mod transfers;
-mod trash;
-mod volume_backups;
-mod volume_delete;
-mod volume_items;
-mod volume_protection;
-mod volume_rekey;
-mod volume_update;
-mod volumes;
-mod webhooks;
+mod pool;
+mod snapshot;
+mod volume;
 
 use std::sync::{Arc, LazyLock};
 
@@ -71,6 +18,18 @@ use crate::auth::authorize::Operation;
 use crate::auth::authorize::TenantAccess::{NoTenants, OwnObjects};
 use crate::routes::{Routes, endpoint};
 use crate::server::leader_proxy::LeaderProxy;
+use access::{ca_rotation, join_tokens, login, oidc, own_token, sessions, tenants, tokens};
+use backups::{backup_trash, mirror_groups, mirrors, remotes, schedules, volume_backups};
+use cluster::{
+    annotations, backup, cluster_name, controllers, events, io, metrics, probes, recovery, status, webhooks,
+};
+use node::{engines, node_check, node_cordon, node_drain, nodes};
+use pool::{orphans, pool_extend, pool_replace, pools, rebalance};
+use snapshot::{clones, rollback, snapshot_diff, snapshot_restore, snapshots};
+use volume::{
+    attachments, classes, replicas, resync, scrubs, targets, transfers, trash, volume_delete,
+    volume_protection, volume_rekey, volume_update, volumes,
+};
 
 /// The operations that the leader handles.
 pub(crate) static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| leader_routes(None).into_parts().2);

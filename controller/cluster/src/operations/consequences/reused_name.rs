@@ -12,9 +12,9 @@ use stor_catalogue::volume::{VolumeFilter, volumes_matching};
 use stor_host::lock;
 
 use crate::cluster::Context;
-use crate::operations::backup::is_in_trash;
-use crate::operations::backup_owners::retain_own;
-use crate::operations::{Result, remote_request};
+use crate::operations::backups::backup::is_in_trash;
+use crate::operations::backups::backup_owners::retain_own;
+use crate::operations::{Result, backups::remote_request};
 
 /// How long the plan of a new volume waits for a remote.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -15,7 +15,7 @@ use super::group::only;
 use super::survey::{Local, member_volumes};
 use super::{Warnings, conflict};
 use crate::cluster::{Context, ReadView};
-use crate::operations::{MAX_ATTEMPTS, OperationError, Options, Result, contended, plan, restore};
+use crate::operations::{MAX_ATTEMPTS, OperationError, Options, Result, contended, plan, snapshots::restore};
 
 /// The result of a request.
 #[derive(Debug)]

@@ -16,8 +16,8 @@ use super::switch::MAX_READS;
 use super::{check_max_age, conflict, create_from};
 use crate::cluster::{Context, ReadView};
 use crate::operations::{
-    Done, Draft, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, propose_placed, remote,
-    remote_request, run, submit, volume_create,
+    Done, Draft, MAX_ATTEMPTS, OperationError, Options, Result, Running, backups::remote,
+    backups::remote_request, contended, propose_placed, run, submit, volumes::volume_create,
 };
 
 /// Builds the API objects of all mirror groups, ordered by name.

@@ -24,8 +24,8 @@ pub(crate) use group::create_member;
 pub use group::{create_group, delete_group, group_summaries};
 pub use switch::{Switched, switch};
 
-use super::remote_request::MAX_PAGE;
-use super::{Done, Explanation, OperationError, Options, Result, Running, backup};
+use super::backups::remote_request::MAX_PAGE;
+use super::{Done, Explanation, OperationError, Options, Result, Running, backups::backup};
 use crate::cluster::{Context, ReadView};
 
 /// Maximum number of pages of backups in which the source is looked for.
@@ -171,7 +171,7 @@ async fn create_from(ctx: &Context, spec: &MirrorSpec, record: &Record, options:
     let source = &record.description;
     // Without its tenant, the promoted volume would be hidden from its workload.
     if let Some(owner) = &source.backup.tenant
-        && super::backup_owners::tenant_for(&mut ctx.read_view().await?, &spec.remote, source)
+        && super::backups::backup_owners::tenant_for(&mut ctx.read_view().await?, &spec.remote, source)
             .await?
             .is_none()
     {

@@ -17,7 +17,7 @@ use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
 use crate::cluster::{Context, ReadView};
-use crate::operations::{OperationError, Result, remote_request};
+use crate::operations::{OperationError, Result, backups::remote_request};
 
 /// How long a request waits for a remote that it can do without.
 pub(super) const LOOK_TIMEOUT: Duration = Duration::from_secs(4);

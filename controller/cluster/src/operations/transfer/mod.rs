@@ -24,7 +24,7 @@ use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
 use super::lookup::{require_snapshot, require_volume};
-use super::{Draft, Explanation, OperationError, Options, Result, Running, submit, volume_create};
+use super::{Draft, Explanation, OperationError, Options, Result, Running, submit, volumes::volume_create};
 use crate::cluster::{Context, ReadView};
 
 /// A new import replaces one of the same name that has been silent for this long. `storctl` renews every 2 s.

@@ -119,7 +119,7 @@ async fn end_ready(c: &mut Catalogue, succeed: bool) -> String {
 
 async fn state(c: &mut Catalogue) -> ScheduleState {
     let row = stored(c).await;
-    crate::operations::schedule::summary(&mut c.conn, &row)
+    crate::operations::backups::schedule::summary(&mut c.conn, &row)
         .await
         .unwrap()
         .state

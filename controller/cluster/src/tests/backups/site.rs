@@ -135,8 +135,11 @@ impl Site {
             .await
             .unwrap()
             .unwrap();
-        let draft =
-            crate::operations::rollback::draft(&self.c.volume(&format!("v{n}")).await, &snapshot, &both(&[]));
+        let draft = crate::operations::snapshots::rollback::draft(
+            &self.c.volume(&format!("v{n}")).await,
+            &snapshot,
+            &both(&[]),
+        );
         RollBack {
             sources: snapshot.replicas.into_keys().collect(),
             ..draft

@@ -14,7 +14,7 @@ use crate::cluster::ReadView;
 use crate::operations::mirror::select::is_whole;
 use crate::operations::mirror::survey::{LOOK_TIMEOUT, member_volumes};
 use crate::operations::mirror::{conflict, lines};
-use crate::operations::{OperationError, Result, remote_request};
+use crate::operations::{OperationError, Result, backups::remote_request};
 
 const RIVAL_REMEDY: &str = "run `storctl mirror rejoin`, which keeps this cluster's data as a snapshot";
 

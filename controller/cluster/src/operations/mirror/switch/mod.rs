@@ -23,7 +23,8 @@ use crate::cluster::{Context, ReadView};
 use crate::operations::driver::together;
 use crate::operations::lookup::require_volume;
 use crate::operations::{
-    MAX_ATTEMPTS, OperationError, Options, Result, consequences, contended, plan, propose_placed, rollback,
+    MAX_ATTEMPTS, OperationError, Options, Result, consequences, contended, plan, propose_placed,
+    snapshots::rollback,
 };
 
 /// Number of volumes whose backups are read at a time.

@@ -1,0 +1,41 @@
+//! Validation of a volume's sector size and wrapped key.
+
+use stor_api::objects::DEFAULT_SECTOR_SIZE;
+use stor_api::size;
+use stor_catalogue::volume::VolumeFormat;
+
+use crate::operations::{OperationError, Result};
+
+/// Maximum length of a wrapped key in bytes.
+const MAX_WRAPPED_KEY: usize = stor_replication::metadata_format::DataFormat::MAX_WRAPPED_KEY;
+
+/// Validates a format, and returns its stored form.
+pub fn check(sector_size: Option<u32>, wrapped_key: Option<String>) -> Result<VolumeFormat> {
+    wrapped_key.as_deref().map_or(Ok(()), check_wrapped_key)?;
+    Ok(VolumeFormat {
+        sector_size: check_sector_size(sector_size)?,
+        wrapped_key,
+    })
+}
+
+/// Validates a sector size. Returns `None` for the default, so that equivalent requests are equal.
+pub fn check_sector_size(bytes: Option<u32>) -> Result<Option<u32>> {
+    let checked = bytes
+        .map(|bytes| size::parse_sector(&bytes.to_string()))
+        .transpose();
+    Ok(checked
+        .map_err(OperationError::invalid)?
+        .filter(|bytes| *bytes != DEFAULT_SECTOR_SIZE))
+}
+
+/// Validates the form of a wrapped key. Its content is up to the clients.
+pub fn check_wrapped_key(key: &str) -> Result<()> {
+    if (1..=MAX_WRAPPED_KEY).contains(&key.len())
+        && key.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic())
+    {
+        return Ok(());
+    }
+    Err(OperationError::invalid(format!(
+        "invalid wrapped key: expected 1 to {MAX_WRAPPED_KEY} printable ASCII characters"
+    )))
+}

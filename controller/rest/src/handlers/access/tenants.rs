@@ -1,0 +1,235 @@
+//! Handlers for tenants, their quotas and the join token for their nodes.
+
+use axum::Extension;
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use stor_api::name;
+use stor_api::objects::{JoinToken, Limits, MemberRole, Page, Tenant, TenantChange, TenantSpec};
+use stor_api::problem::Problem;
+use stor_catalogue::Action;
+use stor_catalogue::ceiling::SetCeiling;
+use stor_catalogue::enrollment::NewToken;
+use stor_catalogue::outcome::Kind;
+use stor_catalogue::tenant::{self, ChangeTenant, DeleteTenant, StoredTenantSpec};
+use stor_cluster::cluster::{Context, ReadView};
+
+use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::problem::Failure;
+use crate::response::{HandlerResult, change, created, no_content, object, page};
+
+/// Maximum number of pools that can be assigned to one tenant.
+const MAX_POOLS: usize = 256;
+/// Expiry time of a token that stays valid until it is replaced.
+const NEVER_EXPIRES: &str = "9999-12-31T23:59:59.999Z";
+
+fn to_api(row: tenant::Tenant) -> Tenant {
+    Tenant {
+        name: row.spec.name,
+        pools: row.spec.pools,
+        quota_bytes: row.spec.max_bytes,
+        quota_volumes: row.spec.max_volumes,
+        quota_snapshots: row.spec.max_snapshots,
+        bytes: row.bytes,
+        volumes: row.volumes,
+        snapshots: row.snapshots,
+        nodes: row.nodes,
+        created: row.created.to_string(),
+        revision: row.revision,
+        ceiling: row.ceiling.into(),
+    }
+}
+
+pub(in crate::handlers) async fn require_tenant(
+    view: &mut ReadView,
+    name: &str,
+) -> Result<tenant::Tenant, Failure> {
+    let found = tenant::tenant(view.rows(), name).await?;
+    let found = found.filter(|row| view.may_see(Some(&row.spec.name)));
+    found.ok_or_else(|| Failure::not_found(Kind::Tenant, name))
+}
+
+/// List tenants, sorted by name.
+#[utoipa::path(get, path = "/api/v1/tenants", operation_id = "tenants_list", tag = "tenants", params(ListParams),
+    responses((status = 200, body = Page<Tenant>), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let rows = tenant::tenants(view.rows(), &list.after, list.limit() + 1).await?;
+    let tenants = rows.into_iter().map(to_api).collect();
+    Ok(page(tenants, &list, |tenant: &Tenant| tenant.name.clone()))
+}
+
+/// Get a tenant with its quotas and usage.
+#[utoipa::path(get, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_get", tag = "tenants",
+    params(("tenant" = String, Path)),
+    responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn get(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    _: Params<NoParams>,
+) -> HandlerResult {
+    show(&ctx, &name, StatusCode::OK).await
+}
+
+async fn show(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = require_tenant(&mut view, name).await?;
+    Ok(object(status, row.revision, &to_api(row)))
+}
+
+fn pools(mut pools: Vec<String>) -> Result<Vec<String>, Failure> {
+    for pool in &pools {
+        name::check(name::Kind::Pool, pool).map_err(Failure::invalid)?;
+    }
+    pools.sort();
+    pools.dedup();
+    if pools.len() > MAX_POOLS {
+        return Err(Failure::invalid(format!(
+            "a tenant can have at most {MAX_POOLS} pools"
+        )));
+    }
+    Ok(pools)
+}
+
+/// Create a tenant.
+#[utoipa::path(post, path = "/api/v1/tenants", operation_id = "tenants_create", tag = "tenants", params(MutationOptions),
+    request_body = TenantSpec,
+    responses((status = 201, body = Tenant), (status = 200, body = Tenant, description = "The tenant already exists"),
+        (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn create(
+    Extension(ctx): Extension<Context>,
+    Params(options): Params<MutationOptions>,
+    Body(spec): Body<TenantSpec>,
+) -> HandlerResult {
+    name::check(name::Kind::Tenant, &spec.name).map_err(Failure::invalid)?;
+    let tenant_spec = StoredTenantSpec {
+        name: spec.name.clone(),
+        pools: pools(spec.pools)?,
+        max_bytes: spec.quota_bytes,
+        max_volumes: spec.quota_volumes,
+        max_snapshots: spec.quota_snapshots,
+    };
+    let step = format!("create tenant {}", spec.name);
+    change(
+        &ctx,
+        options,
+        Action::CreateTenant(tenant_spec),
+        step,
+        |outcome| show(&ctx, &spec.name, created(&outcome)),
+    )
+    .await
+}
+
+/// Change the quotas and pools of a tenant. Its existing objects are not affected.
+#[utoipa::path(patch, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_set", tag = "tenants",
+    params(("tenant" = String, Path), MutationOptions), request_body = TenantChange,
+    responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn set(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    IfMatch(expect): IfMatch,
+    Body(update): Body<TenantChange>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let current = require_tenant(&mut view, &name).await?;
+    drop(view);
+    // Zero removes a limit.
+    let limit = |update: Option<u64>, current: Option<u64>| match update {
+        None => current,
+        Some(limit) => (limit > 0).then_some(limit),
+    };
+    let tenant_spec = StoredTenantSpec {
+        name: name.clone(),
+        pools: update.pools.map_or(Ok(current.spec.pools), pools)?,
+        max_bytes: limit(update.quota_bytes, current.spec.max_bytes),
+        max_volumes: limit(update.quota_volumes, current.spec.max_volumes),
+        max_snapshots: limit(update.quota_snapshots, current.spec.max_snapshots),
+    };
+    // Omitted fields keep the values that were just read, so the change requires that revision.
+    let expect = expect.or(Some(current.revision));
+    let step = format!("change the quotas and pools of tenant {name}");
+    change(
+        &ctx,
+        options,
+        Action::ChangeTenant(ChangeTenant {
+            spec: tenant_spec,
+            expect,
+        }),
+        step,
+        |_| show(&ctx, &name, StatusCode::OK),
+    )
+    .await
+}
+
+/// Replace the I/O ceiling for each volume of a tenant. It applies to attached volumes immediately.
+#[utoipa::path(post, path = "/api/v1/tenants/{tenant}/ceiling", operation_id = "tenants_set_ceiling", tag = "tenants",
+    params(("tenant" = String, Path), MutationOptions), request_body = Limits,
+    responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn set_ceiling(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    IfMatch(expect): IfMatch,
+    Body(ceiling): Body<Limits>,
+) -> HandlerResult {
+    let action = Action::SetTenantCeiling(SetCeiling {
+        name: name.clone(),
+        expect,
+        ceiling: ceiling.into(),
+    });
+    let step = format!("change the I/O ceiling of tenant {name}");
+    change(&ctx, options, action, step, |_| show(&ctx, &name, StatusCode::OK)).await
+}
+
+/// Delete a tenant that owns no objects. Its tokens are revoked.
+#[utoipa::path(delete, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_delete", tag = "tenants",
+    params(("tenant" = String, Path), MutationOptions),
+    responses((status = 204), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn delete(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    IfMatch(expect): IfMatch,
+) -> HandlerResult {
+    let step = format!("delete tenant {name} and revoke its tokens");
+    let action = Action::DeleteTenant(DeleteTenant { name, expect });
+    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
+}
+
+/// Create a reusable join token for the tenant's diskless nodes. The previous token is revoked.
+#[utoipa::path(post, path = "/api/v1/tenants/{tenant}/join-token", operation_id = "tenants_join_token", tag = "tenants",
+    params(("tenant" = String, Path), MutationOptions),
+    responses((status = 201, body = JoinToken, description = "The token is returned only in this response"),
+        (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn join_token(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+) -> HandlerResult {
+    let pin = ctx.cluster().credentials.authority().pin();
+    let token = stor_pki::JoinToken::generate(pin)?;
+    let action = Action::AddToken(NewToken {
+        id: token.id.to_string(),
+        secret: token.secret.hash(),
+        ca_fingerprint: Some(pin.to_string()),
+        role: "node".to_owned(),
+        name: String::new(),
+        expires: NEVER_EXPIRES.into(),
+        tenant: Some(name.clone()),
+    });
+    let step = format!("create a join token for the nodes of tenant {name} and revoke the previous token");
+    change(&ctx, options, action, step, |_| async {
+        let created = JoinToken {
+            role: MemberRole::Node,
+            name: name.clone(),
+            token: token.reveal(),
+            expires_at: NEVER_EXPIRES.to_owned(),
+        };
+        Ok((StatusCode::CREATED, Json(created)).into_response())
+    })
+    .await
+}

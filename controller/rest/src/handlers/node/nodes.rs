@@ -1,0 +1,212 @@
+//! Handlers for nodes and their disks.
+
+use std::collections::BTreeMap;
+
+use axum::Extension;
+use axum::http::StatusCode;
+use stor_api::name;
+use stor_api::objects::{CANDIDATE_PROPERTY, Disk, Node, NodeChange, NodeKind, NodeSpec, Page};
+use stor_api::problem::Problem;
+use stor_catalogue::Action;
+use stor_catalogue::node::{self, ChangeNode, DeleteNode, StoredNodeSpec};
+use stor_catalogue::outcome::Kind;
+use stor_cluster::cluster::Context;
+use stor_decisions::status;
+
+use crate::auth::authorize::Authorized;
+use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::problem::Failure;
+use crate::response::{HandlerResult, change, created, no_content, object, page, paginate};
+
+/// List nodes, sorted by name.
+#[utoipa::path(get, path = "/api/v1/nodes", operation_id = "nodes_list", tag = "nodes", params(ListParams),
+    responses((status = 200, body = Page<Node>), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn list(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    if view.tenant().is_some() {
+        let mut rows = node::nodes(view.rows()).await?;
+        rows.retain(|row| view.may_see(row.tenant.as_ref()));
+        let nodes = rows
+            .iter()
+            .map(|row| status::node(row, &view.observations))
+            .collect();
+        return Ok(paginate(nodes, &list, |node: &Node| node.name.clone()));
+    }
+    let rows = node::nodes_page(view.rows(), &list.after, list.limit() + 1).await?;
+    let nodes = rows
+        .iter()
+        .map(|row| status::node(row, &view.observations))
+        .collect();
+    Ok(page(nodes, &list, |node: &Node| node.name.clone()))
+}
+
+/// Get a node.
+#[utoipa::path(get, path = "/api/v1/nodes/{node}", operation_id = "nodes_get", tag = "nodes", params(("node" = String, Path)),
+    responses((status = 200, body = Node), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn get(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    _: Params<NoParams>,
+) -> HandlerResult {
+    show_node(&ctx, &name, StatusCode::OK).await
+}
+
+pub(in crate::handlers) async fn show_node(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    let row = node::node(view.rows(), name)
+        .await?
+        .filter(|row| view.may_see(row.tenant.as_ref()))
+        .ok_or_else(|| Failure::not_found(Kind::Node, name))?;
+    Ok(object(
+        status,
+        row.revision,
+        &status::node(&row, &view.observations),
+    ))
+}
+
+/// Register a node.
+#[utoipa::path(post, path = "/api/v1/nodes", operation_id = "nodes_create", tag = "nodes", params(MutationOptions), request_body = NodeSpec,
+    responses((status = 201, body = Node), (status = 200, body = Node, description = "The node is already registered"),
+        (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn create(
+    Extension(ctx): Extension<Context>,
+    Extension(caller): Extension<Authorized>,
+    Params(options): Params<MutationOptions>,
+    Body(spec): Body<NodeSpec>,
+) -> HandlerResult {
+    let is_plain = spec.tenant.is_none() && spec.properties.is_empty();
+    caller.limit_join(is_plain, "give a node a tenant or properties")?;
+    let has_prefix =
+        stor_catalogue::tenant::has_foreign_prefix(ctx.read_view().await?.rows(), "", &spec.name).await?;
+    caller.limit_join(!has_prefix, "give a node the prefix of a tenant")?;
+    name::check(name::Kind::Node, &spec.name).map_err(Failure::invalid)?;
+    let properties = node_properties(&spec.properties)?;
+    let node_spec = StoredNodeSpec {
+        name: spec.name.clone(),
+        address: node_host(&spec.address)?,
+        kind: match spec.kind {
+            NodeKind::Storage => node::NodeKind::Storage,
+            NodeKind::Diskless => node::NodeKind::Diskless,
+        },
+        properties: properties
+            .into_iter()
+            .filter(|(_, value)| !value.is_empty())
+            .collect(),
+        tenant: spec.tenant,
+    };
+    let step = format!("register node {} at {}", node_spec.name, node_spec.address);
+    change(&ctx, options, Action::RegisterNode(node_spec), step, |outcome| {
+        show_node(&ctx, &spec.name, created(&outcome))
+    })
+    .await
+}
+
+/// The host of a node's address. A port is dropped, because the satellite reports the one it listens on.
+fn node_host(address: &str) -> Result<String, Failure> {
+    let (host, _) = stor_input::address::host_and_port(address).map_err(|error| {
+        Failure::invalid(error).remedy("give the host name or IP address at which the other nodes reach it")
+    })?;
+    Ok(host.to_owned())
+}
+
+/// The properties of a node as placement must see them: trimmed, and with lists split.
+fn node_properties(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Failure> {
+    let properties = stor_input::property::normalize(given).map_err(Failure::invalid)?;
+    name::check_properties(&properties).map_err(Failure::invalid)?;
+    Ok(properties)
+}
+
+/// Change a node's address or properties.
+#[utoipa::path(patch, path = "/api/v1/nodes/{node}", operation_id = "nodes_set", tag = "nodes", params(("node" = String, Path), MutationOptions),
+    request_body = NodeChange, responses((status = 200, body = Node), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn set(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    Extension(caller): Extension<Authorized>,
+    IfMatch(expect): IfMatch,
+    Body(update): Body<NodeChange>,
+) -> HandlerResult {
+    let is_candidacy =
+        update.address.is_none() && update.properties.keys().all(|key| key == CANDIDATE_PROPERTY);
+    caller.limit_join(is_candidacy, "change a node")?;
+    let properties = node_properties(&update.properties)?;
+    let address = update.address.as_deref().map(node_host).transpose()?;
+    let count = properties.len();
+    let mut step = format!("set {count} properties of node {name}");
+    if let Some(address) = &address {
+        step = match count {
+            0 => format!("set the address of node {name} to {address}"),
+            _ => format!("{step}, and its address to {address}"),
+        };
+    }
+    let action = Action::ChangeNode(ChangeNode {
+        name: name.clone(),
+        expect,
+        properties,
+        address,
+    });
+    change(&ctx, options, action, step, |_| {
+        show_node(&ctx, &name, StatusCode::OK)
+    })
+    .await
+}
+
+/// Delete an empty node. With `force`, an offline node is deleted together with its empty pools and its
+/// pending cleanup of deleted volumes.
+#[utoipa::path(delete, path = "/api/v1/nodes/{node}", operation_id = "nodes_delete", tag = "nodes", params(("node" = String, Path), MutationOptions),
+    responses((status = 204), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn delete(
+    Extension(ctx): Extension<Context>,
+    PathParams(name): PathParams<String>,
+    Params(options): Params<MutationOptions>,
+    IfMatch(expect): IfMatch,
+) -> HandlerResult {
+    let step = format!("delete node {name}");
+    // Force applies only to offline nodes. An online node can finish its cleanup and report the result.
+    let force = options.force && !ctx.read_view().await?.end().online(&name);
+    change(
+        &ctx,
+        options,
+        Action::DeleteNode(DeleteNode {
+            name: name.clone(),
+            expect,
+            force,
+        }),
+        step,
+        |_| async {
+            ctx.cluster().sessions.close(&name);
+            ctx.cluster().observed.forget(&name);
+            Ok(no_content())
+        },
+    )
+    .await
+}
+
+/// List the block devices of the online nodes.
+#[utoipa::path(get, path = "/api/v1/disks", operation_id = "nodes_disks", tag = "nodes", params(ListParams),
+    responses((status = 200, body = Page<Disk>), (status = "default", body = Problem)))]
+pub(in crate::handlers) async fn disks(
+    Extension(ctx): Extension<Context>,
+    Params(list): Params<ListParams>,
+) -> HandlerResult {
+    let mut view = ctx.read_view().await?;
+    if let Some(node) = &list.node
+        && node::node(view.rows(), node).await?.is_none()
+    {
+        return Err(Failure::not_found(Kind::Node, node));
+    }
+    let (cluster, pools) = crate::handlers::pool::pool_disks::catalogue_pools(&mut view).await?;
+    let owners = status::DiskOwners {
+        cluster: &cluster,
+        pools: &pools,
+        observed: &view.observations,
+    };
+    let disks = owners.disks(list.node.as_deref());
+    Ok(paginate(disks, &list, |disk: &Disk| {
+        format!("{} {}", disk.node, disk.path)
+    }))
+}
