@@ -20,6 +20,7 @@ use stor_replication::ids::{View, VolumeId};
 use uuid::Uuid;
 
 use crate::Time;
+pub use crate::context::By;
 use crate::context::{Apply, ApplyResult};
 use crate::feature_version::{ATOMIC_CHANGES, DEFAULT_TRASH, GRANTED_ACCESS, NAMED_CAUSES};
 use crate::objects::{
@@ -37,21 +38,6 @@ pub struct Note {
     /// Outcome of the operation. `None`, as in older logs, means that it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<String>,
-}
-
-/// The client on whose behalf a command is proposed.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct By {
-    /// The client's identity.
-    #[serde(rename = "who")]
-    pub actor: String,
-    /// The origin of the request.
-    pub origin: String,
-    /// Method and path of the request, or the join token that a node or controller presented.
-    pub request: String,
-    /// The client's tenant, if any. Only that tenant's objects are visible to the command.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tenant: Option<String>,
 }
 
 /// The payload of a Raft log entry.

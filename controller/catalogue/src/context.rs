@@ -1,10 +1,10 @@
 //! The context in which one command is applied, and the ways in which that can fail.
 
 use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 use sqlx::SqliteConnection;
 
 use crate::Time;
-use crate::command::By;
 use crate::db::{Arguments, Query, query};
 use crate::feature_version::{NEWEST, OLDEST};
 use crate::outcome::{Object, Outcome, Rejected};
@@ -56,6 +56,21 @@ impl Object {
 }
 
 pub(crate) type ApplyResult<T = Outcome> = Result<T, ApplyError>;
+
+/// The client on whose behalf a command is proposed. It is stored in the log.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct By {
+    /// The client's identity.
+    #[serde(rename = "who")]
+    pub actor: String,
+    /// The origin of the request.
+    pub origin: String,
+    /// Method and path of the request, or the join token that a node or controller presented.
+    pub request: String,
+    /// The client's tenant, if any. Only that tenant's objects are visible to the command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+}
 
 /// The context in which one command is applied.
 pub(crate) struct Apply<'a> {

@@ -60,26 +60,30 @@ async fn denials_do_not_displace_changes() {
 #[tokio::test]
 async fn commands_that_go_together_are_all_applied_or_none() {
     let mut c = with_volume().await;
-    let protect = |names: [&str; 2]| {
-        let one = |name: &str| {
+    let protect = |changes: [(&str, bool); 2]| {
+        let one = |(name, protected): (&str, bool)| {
             Action::ProtectVolume(ProtectVolume {
                 name: name.into(),
                 expect: None,
-                protected: true,
+                protected,
             })
         };
         Action::Together {
-            actions: names.map(one).into(),
+            actions: changes.map(one).into(),
         }
     };
     let before = c.volume("v1").await;
-    let reply = request(&mut c, protect(["v1", "absent"])).await;
+    let reply = request(&mut c, protect([("v1", true), ("absent", true)])).await;
     std::assert_matches!(reply, Err(Rejected::NotFound { .. }));
     assert_eq!(c.volume("v1").await, before);
     assert_eq!(count(&mut c, "protect-volume v1 protected=true").await, 0);
     assert_eq!(count(&mut c, "protect-volume absent protected=true").await, 1);
 
-    assert_eq!(request(&mut c, protect(["v1", "v1"])).await, Ok(Outcome::Changed));
+    assert_eq!(
+        request(&mut c, protect([("v1", true), ("v1", false)])).await,
+        Ok(Outcome::Changed)
+    );
     assert_ne!(c.volume("v1").await, before);
-    assert_eq!(count(&mut c, "protect-volume v1 protected=true").await, 2);
+    assert_eq!(count(&mut c, "protect-volume v1 protected=true").await, 1);
+    assert_eq!(count(&mut c, "protect-volume v1 protected=false").await, 1);
 }
