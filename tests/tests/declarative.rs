@@ -95,7 +95,7 @@ fn a_dump_reproduces_the_configuration_on_a_new_cluster() -> anyhow::Result<()> 
 
         let broken = "pools: [{name: bad, node: s1, dir: HERE/secret/x}]";
         for _ in 0..2 {
-            ensure!(run(cluster, "apply", broken, 1)?.contains("it has failed"));
+            ensure!(run(cluster, "apply", broken, 1)?.contains("cannot use pool bad on s1"));
         }
         let deleted = cluster.storctl(&["pool", "delete", "bad", "--node", "s1", "--yes"])?;
         ensure!(deleted.0 == 0, "{deleted:?}");
