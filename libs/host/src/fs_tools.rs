@@ -1,6 +1,6 @@
 //! Command lines and output of the file system tools that the satellite and the CSI driver run.
 
-use std::path::Path;
+use std::fs;
 use std::process::Output;
 
 /// The smallest device that `mkfs.xfs` accepts, in bytes.
@@ -47,7 +47,7 @@ impl Mkfs {
             .any(|word| ["-c", "-i", "-m", "-n"].iter().any(|flag| word.starts_with(flag)));
         let has_file = XFS_FEATURES
             .split_once('=')
-            .is_some_and(|(_, path)| Path::new(path).exists());
+            .is_some_and(|(_, path)| fs::read_to_string(path).is_ok_and(|text| is_valid_config(&text)));
         let features = (*self == Self::XFS && has_file && !chooses).then_some(["-c", XFS_FEATURES]);
         self.arguments
             .iter()
@@ -65,6 +65,13 @@ impl Mkfs {
             _ => None,
         }
     }
+}
+
+/// The file of xfsprogs 6.1.0, as in Debian 12, has a setting in the wrong section, and `mkfs.xfs` refuses it. The defaults of
+/// that release need no file.
+fn is_valid_config(text: &str) -> bool {
+    let mut sections = text.split('[');
+    !sections.any(|section| section.starts_with("metadata]") && section.contains("nrext64"))
 }
 
 /// Returns the end of a program's output, which is where it explains a failure. A usage text after the
