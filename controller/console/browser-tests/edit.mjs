@@ -70,7 +70,7 @@ async function staleCount(page) {
 }
 
 async function volume(page) {
-  shell("storctl volume create db1 16Mi && storctl volume set db1 --property a=1,b=2,c=3");
+  shell("storctl volume create db1 16Mi --replicas 2 && storctl volume set db1 --property a=1,b=2,c=3");
   await page.goto("/ui/volumes/db1");
   await edit(page, "Resize", { shows: { "New size": "16Mi" }, enter: { "New size": "+8Mi" } });
   await sees(page, "dd", /^24.0 MiB$/);

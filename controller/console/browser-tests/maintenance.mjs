@@ -14,7 +14,7 @@ async function rebalance(page) {
   // So many volumes that one move at a time leaves time to stop.
   const extra = Array.from({ length: 21 }, (_, index) => `x${index}`);
   shell("storctl node cordon s3");
-  for (const name of extra) shell(`storctl volume create ${name} 2Gi`);
+  for (const name of extra) shell(`storctl volume create ${name} 2Gi --replicas 2`);
   shell("storctl node uncordon s3");
   await follow(page, "Maintenance");
   await sees(page, ".card p", /^0 moving, \d\d planned/);
@@ -85,7 +85,7 @@ async function loseNode(page) {
 }
 
 await withBrowser(async (open) => {
-  for (const name of VOLUMES) shell(`storctl volume create ${name} 2Gi`);
+  for (const name of VOLUMES) shell(`storctl volume create ${name} 2Gi --replicas 2`);
   const page = await logIn(await open(), adminToken);
   await rebalance(page);
   await scrub(page);
