@@ -362,6 +362,7 @@ fn group_snapshot_succeeds_or_fails_atomically() -> anyhow::Result<()> {
                 Err(format!("{remaining:?}"))
             })
         })?;
+        drop(filler);
         fs::remove_file(small.join("filler"))?;
         // Until then, the trash gives way in this pool.
         wait::until(wait::LONG, "the pool reports its free space", || {
