@@ -121,7 +121,7 @@ fn certificate_is_reloaded_and_every_client_verifies_the_controller() -> anyhow:
             ("truncate -s -100 live/chain", "no complete X.509"),
         ] {
             shell(cluster, damage)?;
-            wait::until(wait::LONG, reason, || Ok(cluster.log("c1").contains(reason)))?;
+            cluster.wait_logged("c1", reason, 1)?;
             wait_served(cluster, "p384")?;
             let init = "$BIN/stor-controller init --name c --dir new --api-cert-file live/chain --api-key-file live/key";
             let refusal = shell(cluster, &format!("! {init} 2>&1 && test ! -e new"))?;

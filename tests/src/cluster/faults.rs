@@ -134,7 +134,16 @@ impl Cluster {
 
     /// Returns a daemon's log.
     pub fn log(&self, name: &str) -> String {
-        fs::read_to_string(self.dir().join("log").join(format!("{name}.log"))).unwrap_or_default()
+        fs::read_to_string(self.log_file(name)).unwrap_or_default()
+    }
+
+    /// Waits until a daemon has logged `text` so many times, and returns its log.
+    pub fn wait_logged(&self, name: &str, text: &str, times: usize) -> anyhow::Result<String> {
+        wait::logged(&self.log_file(name), text, times)
+    }
+
+    fn log_file(&self, name: &str) -> PathBuf {
+        self.dir().join("log").join(format!("{name}.log"))
     }
 
     /// Fails with the quickstart's output if it has exited.

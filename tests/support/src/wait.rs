@@ -1,9 +1,9 @@
 //! Polling helpers that wait for a condition. Their timeouts only end a test that hangs; no test uses them to
 //! assert speed.
 
-use std::env;
-use std::thread;
+use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{env, fs, thread};
 
 use anyhow::bail;
 
@@ -98,4 +98,14 @@ pub async fn eventually<T>(
     };
     let found = tokio::time::timeout(scaled(limit), polling).await;
     found.unwrap_or_else(|_| panic!("timed out waiting for: {description}"))
+}
+
+/// Waits until the log file contains `text` at least `times` times, and returns the log. A daemon writes its
+/// log from a thread of its own, so a line can appear after the effect that it describes.
+pub fn logged(log: &Path, text: &str, times: usize) -> anyhow::Result<String> {
+    that(LONG, &format!("{} has {text:?}", log.display()), || {
+        let log = fs::read_to_string(log).unwrap_or_default();
+        let complete = log.matches(text).count() >= times;
+        Ok(if complete { Ok(log) } else { Err(log) })
+    })
 }

@@ -31,10 +31,11 @@ fn damage_on_both_replicas_is_healed_after_an_engine_crash() -> anyhow::Result<(
         // The exit status depends on whether the reads have left anything to repair.
         cluster.storctl(&["volume", "scrub", "db1", "--wait"])?;
         volume.check_scrub_is_clean()?;
-        ensure!(
-            !cluster.logged_checksum_errors().is_empty(),
-            "the final check of other tests is blind"
-        );
+        wait::until(
+            wait::LONG,
+            "the final check of other tests sees the damage",
+            || Ok(!cluster.logged_checksum_errors().is_empty()),
+        )?;
         volume.verify_and_detach(CLIENT, &medium, history)
     })
 }

@@ -125,12 +125,12 @@ fn unauthorized_clients_cannot_read_or_modify_replica() -> anyhow::Result<()> {
             stored()? == before,
             "an unauthorized client changed the superblock"
         );
-        let log = cluster.log("s1");
-        ensure!(
-            log.contains("rejected an engine without a valid attach token for this replica"),
-            "{log}"
-        );
-        ensure!(log.contains("did not present a valid node certificate"), "{log}");
+        cluster.wait_logged(
+            "s1",
+            "rejected an engine without a valid attach token for this replica",
+            1,
+        )?;
+        cluster.wait_logged("s1", "did not present a valid node certificate", 1)?;
 
         check_sockets_are_private(cluster)?;
 

@@ -125,7 +125,7 @@ fn refused_node_is_not_shown_as_absent() -> anyhow::Result<()> {
             Ok(cluster.storctl_line("event list")?.contains("peer-refused"))
         })?;
         let logged = cluster
-            .log(&cluster.leader()?)
+            .wait_logged(&cluster.leader()?, "a peer is refused", 1)?
             .matches("a peer is refused")
             .count();
         ensure!(logged == 1, "the refusal was logged {logged} times");
@@ -156,10 +156,8 @@ fn controller_of_another_cluster_blames_no_healthy_one() -> anyhow::Result<()> {
         let check = cluster.wait_check("CONTROLLER_REFUSED")?;
         ensure!(check.remedy.contains("controller remove c3"), "{check:?}");
         ensure!(cluster.storctl_line("controller list")?.contains("refused"));
-        wait::until(wait::LONG, "c3 has refused another controller", || {
-            Ok(cluster.log("c3").contains("a peer is refused"))
-        })?;
-        ensure!(!cluster.log("c3").contains("controller remove"));
+        let log = cluster.wait_logged("c3", "a peer is refused", 1)?;
+        ensure!(!log.contains("controller remove"));
         cluster.storctl_line("controller remove c3 --yes").map(drop)
     })
 }

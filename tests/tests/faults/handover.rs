@@ -52,8 +52,9 @@ fn copies(cluster: &Cluster) -> usize {
 /// Checks that so many engines have stopped cleanly, which leaves nothing to repair.
 fn check_clean_stops(cluster: &Cluster, volume: Volume<'_>, node: &str, count: usize) -> anyhow::Result<()> {
     let engine = cluster.dir().join(node).join("engines").join(volume.get()?.id);
-    let log = fs::read_to_string(engine.join("engine.log"))?;
-    ensure!(log.matches("engine stopped clean=true").count() == count, "{log}");
+    let stop = "engine stopped clean=true";
+    let log = wait::logged(&engine.join("engine.log"), stop, count)?;
+    ensure!(log.matches(stop).count() == count, "{log}");
     Ok(())
 }
 
@@ -240,11 +241,7 @@ fn handover_does_not_begin_without_a_controller() -> anyhow::Result<()> {
         cluster.pause_at(CLIENT, "handover-checked", begin, || {
             cluster.kill(cluster.controllers())
         })?;
-        wait::until(wait::LONG, "the satellite has given up", || {
-            Ok(cluster
-                .log(CLIENT)
-                .contains("no controller responded, and a new engine"))
-        })?;
+        cluster.wait_logged(CLIENT, "no controller responded, and a new engine", 1)?;
         writer.wait_for(REQUESTS_PER_STEP)?;
         cluster.start_again(cluster.controllers())?;
         cluster.wait_healthy()?;

@@ -87,9 +87,10 @@ fn check_is_emptied(cluster: &Cluster, deletion: &str, count: usize) -> anyhow::
     wait::until(wait::LONG, "the space is free", || {
         Ok(used_bytes(cluster, "s1")? < GIB)
     })?;
-    let log = cluster.log("s1");
+    let emptying = "emptying a large thin volume";
+    let log = cluster.wait_logged("s1", emptying, count)?;
     ensure!(
-        log.matches("emptying a large thin volume").count() == count && !log.contains("cannot empty"),
+        log.matches(emptying).count() == count && !log.contains("cannot empty"),
         "{log}"
     );
     Ok(())

@@ -119,13 +119,12 @@ fn linstor(kubernetes: &Kubernetes<'_>) -> anyhow::Result<()> {
         "{found:?}"
     );
     pod.stop()?;
-    let log = fs::read_to_string(kubernetes.dir().join("log/controller.log"))?;
     for ignored in [
         "allowRemoteVolumeAccess",
         "auto-quorum",
         "resourceGroup databases",
     ] {
-        ensure!(log.contains(ignored), "no warning about {ignored}");
+        wait::logged(&kubernetes.dir().join("log/controller.log"), ignored, 1)?;
     }
     let request = csi::GetCapacityRequest {
         parameters: parameters(&class),

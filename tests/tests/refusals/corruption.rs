@@ -180,12 +180,11 @@ fn check_reported(cluster: &Cluster, name: &str, expected: &Expected) -> anyhow:
             event.message
         );
     }
-    let log = cluster.log("s1");
-    let line = log.lines().find(|line| {
-        line.contains("a page of the replica's metadata is corrupt") && line.contains(page_kind)
-    });
-    ensure!(line.is_some(), "the log of s1 does not report the corruption");
-    Ok(())
+    wait::until(wait::LONG, "the log of s1 reports the corruption", || {
+        Ok(cluster.log("s1").lines().any(|line| {
+            line.contains("a page of the replica's metadata is corrupt") && line.contains(page_kind)
+        }))
+    })
 }
 
 /// Checks that the commands suggested for an unrecoverable replica do replace it.
@@ -248,11 +247,11 @@ fn corrupt_metadata_is_detected_and_loses_no_acknowledged_write() -> anyhow::Res
             }
         }
         // The satellite has kept retrying the failed replicas, but must log each failure only once.
-        let log = cluster.log("s1");
-        for (name, ..) in CASES
+        let failed = CASES
             .iter()
-            .filter(|(.., expected)| matches!(expected, Expected::Failed(_)))
-        {
+            .filter(|(.., expected)| matches!(expected, Expected::Failed(_)));
+        let log = cluster.wait_logged("s1", "cannot serve the replica", failed.clone().count())?;
+        for (name, ..) in failed {
             let id = Volume::of(cluster, name).get()?.id;
             let lines = log.lines().filter(|line| line.contains(&id));
             let count = lines

@@ -136,11 +136,7 @@ fn fragmented_volume_is_shared_after_the_pause_and_under_writes() -> anyhow::Res
                 added < 3 * SIZE as u64,
                 "three snapshots on two nodes took {added} bytes"
             );
-            let log = fs::read_to_string(cluster.dir().join("log/s1.log"))?;
-            ensure!(
-                log.matches("copy-on-write snapshot is complete").count() >= 3,
-                "{log}"
-            );
+            cluster.wait_logged("s1", "copy-on-write snapshot is complete", 3)?;
             volume.check_scrub_is_clean()?;
             cluster.check_no_checksum_errors()
         },
