@@ -79,10 +79,9 @@ pub(crate) struct Apply<'a> {
     pub feature_version: u32,
     pub index: u64,
     pub at: &'a Time,
-    pub dry_run: bool,
     /// The tenant that issued the command, if any. Only its objects are visible.
     pub tenant: Option<&'a str>,
-    /// The client that issued the command. `None` in a dry run.
+    /// The client that issued the command.
     pub principal: Option<&'a By>,
 }
 

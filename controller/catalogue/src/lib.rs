@@ -41,7 +41,7 @@ pub use db::Loading;
 pub use objects::*;
 pub use outcome::{Kind, Object, Outcome, Rejected, Reply};
 pub use rehearsal::{Rehearsal, rehearse};
-pub use state_machine::{apply, check};
+pub use state_machine::apply;
 pub use time::Time;
 
 /// The schema migrations.

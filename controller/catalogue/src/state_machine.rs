@@ -1,11 +1,9 @@
 //! The catalogue's state machine. Applying a command loads the affected rows, validates the command and
-//! writes the result. Every rejection happens before the first write, so [`check`] (a dry run) can stop where
-//! writing would begin.
+//! writes the result. Every rejection happens before the first write.
 
 use futures_util::future::BoxFuture;
 use sqlx::SqliteConnection;
 
-use crate::Time;
 use crate::command::{Action, Command};
 use crate::context::{Apply, ApplyError, ApplyResult, unsupported_version};
 use crate::feature_version::{GRANTED_ACCESS, NEWEST, OLDEST};
@@ -26,7 +24,6 @@ pub fn apply<'a>(
             feature_version: version,
             index,
             at: &command.at,
-            dry_run: false,
             tenant: command
                 .principal
                 .as_ref()
@@ -48,14 +45,7 @@ impl Apply<'_> {
         Ok(reply)
     }
 
-    /// A dry run checks only the first command, because the others need its writes.
     pub(crate) async fn together(&mut self, actions: &[Action]) -> ApplyResult {
-        if self.dry_run {
-            return match actions.first() {
-                Some(first) => self.action(first).await,
-                None => Ok(Outcome::Changed),
-            };
-        }
         self.begin_trial().await?;
         for action in actions {
             if let Err(rejected) = self.audited(action).await? {
@@ -99,28 +89,6 @@ async fn with_revocations(apply: &mut Apply<'_>, action: &Action) -> ApplyResult
     let outcome = apply.action(action).await?;
     apply.record_revocations(&before).await?;
     Ok(outcome)
-}
-
-/// Returns the reply that [`apply`] would give now, without writing anything. With `tenant`, only that
-/// tenant's objects are visible.
-pub fn check<'a>(
-    conn: &'a mut SqliteConnection,
-    action: &'a Action,
-    tenant: Option<&'a str>,
-) -> BoxFuture<'a, Result<Reply, sqlx::Error>> {
-    Box::pin(async move {
-        let version = supported_version(conn, action).await?;
-        let mut apply = Apply {
-            conn,
-            feature_version: version,
-            index: 0,
-            at: &Time::default(),
-            dry_run: true,
-            tenant,
-            principal: None,
-        };
-        reply(apply.action(action).await)
-    })
 }
 
 /// Loads the cluster feature version. Fails if this controller lacks its rules for `action`.

@@ -19,7 +19,7 @@ impl Time {
         &self.0
     }
 
-    /// Parses the text. `None` for the default value, which a dry run has.
+    /// Parses the text. `None` for the default value.
     pub fn timestamp(&self) -> Option<Timestamp> {
         self.0.parse().ok()
     }

@@ -236,19 +236,17 @@ impl Apply<'_> {
         let added = bytes.saturating_sub(replaced.map_or(0, |stored| stored.bytes));
         self.check_annotation_limit(&object, owner.as_deref(), added)
             .await?;
-        if !self.dry_run {
-            let values = (
-                write.kind.word(),
-                &write.name,
-                &owner,
-                write.keep,
-                stored.as_ref().map_or(self.at, |stored| &stored.created),
-                self.index,
-                bytes,
-                &write.value,
-            );
-            self.run(SET_ANNOTATION, values).await?;
-        }
+        let values = (
+            write.kind.word(),
+            &write.name,
+            &owner,
+            write.keep,
+            stored.as_ref().map_or(self.at, |stored| &stored.created),
+            self.index,
+            bytes,
+            &write.value,
+        );
+        self.run(SET_ANNOTATION, values).await?;
         Ok(stored.map_or(Outcome::Created, |_| Outcome::Changed))
     }
 
@@ -380,9 +378,7 @@ impl Apply<'_> {
             return Err(object.not_found());
         };
         expect_revision(&object, expect, stored.revision)?;
-        if !self.dry_run {
-            self.run(DELETE_ANNOTATION, (kind.word(), name)).await?;
-        }
+        self.run(DELETE_ANNOTATION, (kind.word(), name)).await?;
         Ok(Outcome::Changed)
     }
 }

@@ -189,9 +189,6 @@ impl Apply<'_> {
                 format!("cannot be created: the limit of {MAX_API_TOKENS} API tokens has been reached");
             return Err(object.wrong_state(state));
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         let values = (
             &new.name,
             &new.id,
@@ -243,9 +240,6 @@ impl Apply<'_> {
             return Err(object.not_found());
         };
         expect_revision(&object, expect, found.revision)?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(DELETE_API_TOKEN, name).await?;
         self.run(DELETE_UNUSED_TOKENS_OF, format!("token {name}")).await?;
         self.info("token-deleted", &object, "The token was revoked.")
@@ -257,9 +251,6 @@ impl Apply<'_> {
         let Some(token) = token_by_id(self.conn, id).await? else {
             return Err(Object::new(Kind::Token, id).not_found());
         };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let renewed = query(RENEW_API_TOKEN, (ca_fingerprint, token.name))
             .execute(self.conn)
             .await?;

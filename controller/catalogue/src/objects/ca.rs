@@ -204,9 +204,6 @@ impl Apply<'_> {
         if !in_recovery || new.is_empty() {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         for key in Box::pin(self.revoke_all_again(new)).await? {
             // The key's tenant is unknown, so the key counts towards no key limit.
             self.revoke(key, Some("")).await?;
@@ -231,9 +228,6 @@ impl Apply<'_> {
     pub(crate) async fn prepare_ca(&mut self, rotation: &CaRotation) -> ApplyResult {
         let cas = trusted_cas(self.conn).await?;
         self.check_rotation(&cas, rotation).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(SET_NEXT_CA, (&rotation.new, self.index)).await?;
         Ok(Outcome::Changed)
     }
@@ -249,9 +243,6 @@ impl Apply<'_> {
         if next(self.conn).await?.is_some_and(|next| next != rotation.new) {
             let state = "is switching to a different CA: another rotation was started after this request";
             return Err(object.wrong_state(state));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         self.run(DELETE_CAS, ()).await?;
         for (rank, certificate, cross_signed) in [
@@ -275,9 +266,6 @@ impl Apply<'_> {
         if first.certificate != current {
             let object = self.cluster().await?;
             return Err(object.wrong_state("has changed its CA since this request was prepared"));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         self.run(DROP_PREVIOUS_CA, self.index).await?;
         self.run(DROP_CROSS_SIGNED, ()).await?;

@@ -46,9 +46,6 @@ impl Apply<'_> {
         if current == args.ceiling {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(store, (Json(&args.ceiling), self.index, &args.name))
             .await?;
         for statement in publish {

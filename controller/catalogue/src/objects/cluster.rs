@@ -97,9 +97,6 @@ impl Apply<'_> {
         if rebalance(self.conn).await? == max_moves {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(SET_REBALANCE, max_moves).await?;
         self.info(kind, &object, message).await?;
         Ok(Outcome::Changed)
@@ -108,9 +105,6 @@ impl Apply<'_> {
     pub(crate) async fn init_cluster(&mut self, id: Uuid) -> ApplyResult {
         if cluster_id(self.conn).await?.is_some() {
             return Ok(Outcome::Unchanged);
-        }
-        if self.dry_run {
-            return Ok(Outcome::Created);
         }
         self.run(INSERT_CLUSTER, (id, self.at)).await?;
         let object = Object::new(Kind::Cluster, id.to_string());
@@ -127,9 +121,6 @@ impl Apply<'_> {
         let Some(id) = id.filter(|_| self.feature_version < to) else {
             return Ok(Outcome::Unchanged);
         };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(SET_FEATURE_VERSION, to).await?;
         if self.feature_version < RECENT_BACKUPS_VERSION && to >= RECENT_BACKUPS_VERSION {
             self.seed_recent_backups().await?;

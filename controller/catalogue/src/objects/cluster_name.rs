@@ -105,9 +105,6 @@ impl Clusters {
 impl Apply<'_> {
     /// A repeated name gets a new sequence number too: after a catalogue restore, others may know a later name.
     pub(crate) async fn rename_cluster(&mut self, name: &str) -> ApplyResult {
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let id = cluster_id(self.conn).await?.unwrap_or_default();
         let sequence = self.sequence().await?.unwrap_or_default();
         if own(self.conn).await?.as_deref() != Some(name) {
@@ -125,9 +122,7 @@ impl Apply<'_> {
         if !Clusters::load(self.conn).await?.update(id, name) {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.run(SET_NAME, (id, &name.text, name.sequence)).await?;
-        }
+        self.run(SET_NAME, (id, &name.text, name.sequence)).await?;
         Ok(Outcome::Changed)
     }
 }

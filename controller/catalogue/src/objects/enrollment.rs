@@ -136,9 +136,6 @@ impl Apply<'_> {
         if new.role == "node" {
             self.require_node(&new.name).await?;
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.run(DROP_OLD_TOKENS, self.at).await?;
         let kept = if self.feature_version < GRANTED_ACCESS {
             FORMER_TOKENS_PER_NAME
@@ -171,9 +168,6 @@ impl Apply<'_> {
     /// Adds the join token that all diskless nodes of a tenant share, and revokes the previous one.
     async fn add_tenant_token(&mut self, new: &NewToken, tenant: &str) -> ApplyResult {
         self.require_tenant(tenant).await?;
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.run(DELETE_TENANT_JOIN_TOKENS, tenant).await?;
         let values = (
             &new.id,
@@ -219,9 +213,6 @@ impl Apply<'_> {
             return Ok(Outcome::Unchanged);
         }
         self.check_key_limit(Some(tenant), &object).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         if existing.is_none() {
             if self.require_tenant(tenant).await?.nodes >= MAX_TENANT_NODES {
                 let state =
@@ -286,9 +277,6 @@ impl Apply<'_> {
         if let Some(node) = node {
             self.check_key_limit(node.tenant.as_deref(), &object).await?;
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(USE_TOKEN, (key, token)).await?;
         self.set_identity(role, name, key).await?;
         let object = Object::new(kind(role), name);
@@ -309,9 +297,6 @@ impl Apply<'_> {
                 return Err(object.wrong_state("has already joined with a different key"));
             }
             None => {}
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         self.set_identity(role, name, key).await?;
         Ok(Outcome::Changed)
@@ -339,9 +324,6 @@ impl Apply<'_> {
 
     /// Revokes all join tokens for a name.
     pub(crate) async fn revoke_join_tokens(&mut self, role: &str, name: &str) -> ApplyResult {
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let deleted = query(DELETE_TOKENS, (role, name)).execute(self.conn).await?;
         Ok(if deleted == 0 {
             Outcome::Unchanged

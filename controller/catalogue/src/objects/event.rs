@@ -173,9 +173,7 @@ impl Apply<'_> {
         if existing.is_some() {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.warn(kind, object, message).await?;
-        }
+        self.warn(kind, object, message).await?;
         Ok(Outcome::Changed)
     }
 

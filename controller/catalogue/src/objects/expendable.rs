@@ -133,9 +133,7 @@ impl Apply<'_> {
         };
         let name = volume.trash.as_ref().map_or(&volume.name, |trash| &trash.name);
         let what = if let Some(content) = volume.overwritten.iter().find(|one| one.since == item.since) {
-            if !self.dry_run {
-                self.release_overwritten(item.volume, Some(item.since)).await?;
-            }
+            self.release_overwritten(item.volume, Some(item.since)).await?;
             format!("The overwritten content {name}@{}", content.name)
         } else if volume.expendable == Some(*item) {
             self.purge_expendable(&volume).await?;
@@ -143,17 +141,13 @@ impl Apply<'_> {
         } else {
             return Ok(Outcome::Unchanged);
         };
-        match reason {
-            _ if self.dry_run => {}
-            Some(reason) => {
-                let message = format!("{what} was purged from the trash early, because {reason}.");
-                self.warn("trash-purged-early", &volume.object(), &message)
-                    .await?;
-            }
-            None => {
-                let message = format!("{what} was purged from the trash, because its time has ended.");
-                self.info("trash-purged", &volume.object(), &message).await?;
-            }
+        if let Some(reason) = reason {
+            let message = format!("{what} was purged from the trash early, because {reason}.");
+            self.warn("trash-purged-early", &volume.object(), &message)
+                .await?;
+        } else {
+            let message = format!("{what} was purged from the trash, because its time has ended.");
+            self.info("trash-purged", &volume.object(), &message).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -166,17 +160,13 @@ impl Apply<'_> {
             reason: Some(reason.clone()),
         });
         let commands: Vec<_> = commands.collect();
-        let dry_run = std::mem::replace(&mut self.dry_run, true);
-        let checked = self.give_up_each(&commands).await;
-        self.dry_run = dry_run;
-        if checked.is_err() || dry_run {
-            return checked;
+        for command in &commands {
+            self.begin_trial().await?;
+            let checked = Box::pin(self.give_up(command)).await;
+            self.end_trial(false).await?;
+            checked?;
         }
-        self.give_up_each(&commands).await
-    }
-
-    async fn give_up_each(&mut self, commands: &[GiveUp]) -> ApplyResult<()> {
-        for command in commands {
+        for command in &commands {
             Box::pin(self.give_up(command)).await?;
         }
         Ok(())

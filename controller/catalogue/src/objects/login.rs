@@ -150,9 +150,6 @@ impl Apply<'_> {
         if let Some(tenant) = &new.tenant {
             self.require_tenant(tenant).await?;
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         // The provider has just said what the user may do, which is fresher than what it said to earlier sessions.
         if let (Some(subject), None) = (&new.subject, &new.parent) {
             let earlier: Vec<Session> = query(SESSIONS_OF_SUBJECT, (subject, &new.actor))
@@ -174,10 +171,8 @@ impl Apply<'_> {
         if found.is_empty() {
             return Err(Object::new(Kind::Session, id).not_found());
         }
-        if !self.dry_run {
-            for one in found {
-                self.run(DELETE_SESSION, one.id).await?;
-            }
+        for one in found {
+            self.run(DELETE_SESSION, one.id).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -199,10 +194,8 @@ impl Apply<'_> {
                 self.require_tenant(tenant).await?;
             }
         }
-        if !self.dry_run {
-            self.store_oidc(settings).await?;
-            self.run(DELETE_USER_SESSIONS, ()).await?;
-        }
+        self.store_oidc(settings).await?;
+        self.run(DELETE_USER_SESSIONS, ()).await?;
         Ok(Outcome::Changed)
     }
 

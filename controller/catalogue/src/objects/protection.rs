@@ -197,11 +197,9 @@ impl Apply<'_> {
         if !query(HAS_NAME, name).value::<bool>(self.conn).await? {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.run(FORGET_NAME, name).await?;
-            let message = format!("A user has accepted that no schedule backs up volume {name}.");
-            self.info("volume-changed", &object, &message).await?;
-        }
+        self.run(FORGET_NAME, name).await?;
+        let message = format!("A user has accepted that no schedule backs up volume {name}.");
+        self.info("volume-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 }

@@ -165,10 +165,8 @@ impl Apply<'_> {
             remote.revision,
         )?;
         self.store_remote(spec, ("remote-changed", "changed")).await?;
-        if !self.dry_run {
-            // Running jobs get the new settings and rate limit.
-            self.touch_all().await?;
-        }
+        // Running jobs get the new settings and rate limit.
+        self.touch_all().await?;
         Ok(Outcome::Changed)
     }
 
@@ -179,9 +177,6 @@ impl Apply<'_> {
     ) -> ApplyResult<()> {
         for tenant in &spec.tenants {
             self.require_tenant(tenant).await?;
-        }
-        if self.dry_run {
-            return Ok(());
         }
         self.write_remote(spec).await?;
         let message = format!("Remote {} was {verb}.", spec.name);
@@ -245,9 +240,6 @@ impl Apply<'_> {
         let (jobs, _) = self.count_backup_jobs(Some(name)).await?;
         if jobs > 0 {
             return Err(object.in_use(format!("it has {}", count(jobs, "unfinished job"))));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         self.clear_backup_damage(name, None).await?;
         self.run(FORGET_DELETED_BACKUPS, name).await?;

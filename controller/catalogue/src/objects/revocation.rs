@@ -210,13 +210,11 @@ impl Apply<'_> {
         if held_before(self.conn).await?.is_none() {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.run(SET_ACCESS_HELD, 0_u64).await?;
-            self.touch_all().await?;
-            let object = self.cluster().await?;
-            let message = "The tokens, logins, initiators and webhooks of the restored catalogue work again.";
-            self.info("access-resumed", &object, message).await?;
-        }
+        self.run(SET_ACCESS_HELD, 0_u64).await?;
+        self.touch_all().await?;
+        let object = self.cluster().await?;
+        let message = "The tokens, logins, initiators and webhooks of the restored catalogue work again.";
+        self.info("access-resumed", &object, message).await?;
         Ok(Outcome::Changed)
     }
 }

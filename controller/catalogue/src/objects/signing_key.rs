@@ -75,9 +75,6 @@ impl Apply<'_> {
         if active.any(|stored| stored.key == key) {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.run(RETIRE_SIGNING_KEYS, controller).await?;
         self.run(ADD_SIGNING_KEY, (key.to_string(), controller, self.index))
             .await?;
@@ -95,9 +92,6 @@ impl Apply<'_> {
             .any(|stored| stored.controller == controller && !stored.retired)
         {
             return Ok(Outcome::Unchanged);
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         self.run(RETIRE_SIGNING_KEYS, controller).await?;
         self.signing_keys_changed().await?;

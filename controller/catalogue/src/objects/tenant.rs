@@ -234,14 +234,12 @@ impl Apply<'_> {
         if tenant.id == from || !tenant.inherited.insert(from.to_owned()) {
             return Ok(false);
         }
-        if !self.dry_run {
-            let name = &tenant.spec.name;
-            self.run(SET_INHERITED, (Json(&tenant.inherited), self.index, name))
-                .await?;
-            let message = format!("The tenant was handed the backups of the tenant with the ID {from}.");
-            self.info("backups-handed-over", &Object::new(Kind::Tenant, name), &message)
-                .await?;
-        }
+        let name = &tenant.spec.name;
+        self.run(SET_INHERITED, (Json(&tenant.inherited), self.index, name))
+            .await?;
+        let message = format!("The tenant was handed the backups of the tenant with the ID {from}.");
+        self.info("backups-handed-over", &Object::new(Kind::Tenant, name), &message)
+            .await?;
         Ok(true)
     }
 
@@ -252,9 +250,6 @@ impl Apply<'_> {
                 return Ok(Outcome::Unchanged);
             }
             return Err(object.exists("it has different quotas or allowed pools"));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Created);
         }
         self.store_tenant(spec).await?;
         if self.feature_version >= GRANTED_ACCESS {
@@ -276,9 +271,6 @@ impl Apply<'_> {
             return Ok(Outcome::Unchanged);
         }
         expect_revision(&object, expect, found.revision)?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.store_tenant(spec).await?;
         let message = "The tenant's quotas or allowed pools were changed.";
         self.info("tenant-changed", &object, message).await?;
@@ -314,9 +306,6 @@ impl Apply<'_> {
         }
         self.give_up_all(Part::Tenant(name), format!("{object} was deleted"))
             .await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(DELETE_TENANT, name).await?;
         self.end_access_of(name).await?;
         let message = "The tenant was deleted and its tokens were revoked.";

@@ -128,19 +128,17 @@ impl Apply<'_> {
         self.require_transfer_slot(new.spec.tenant.as_ref(), &object)
             .await?;
         self.create_volume(new).await?;
-        if !self.dry_run {
-            // Otherwise the CSI driver would be free to format it.
-            self.set_unformatted(new.id, false).await?;
-            self.insert_transfer(&Transfer {
-                id,
-                volume: new.id,
-                snapshot: None,
-                is_temporary: false,
-                tenant: new.spec.tenant.clone(),
-                checksum: None,
-            })
-            .await?;
-        }
+        // Otherwise the CSI driver would be free to format it.
+        self.set_unformatted(new.id, false).await?;
+        self.insert_transfer(&Transfer {
+            id,
+            volume: new.id,
+            snapshot: None,
+            is_temporary: false,
+            tenant: new.spec.tenant.clone(),
+            checksum: None,
+        })
+        .await?;
         Ok(Outcome::Created)
     }
 
@@ -174,17 +172,15 @@ impl Apply<'_> {
             self.create_snapshots(source.id.0, std::slice::from_ref(source))
                 .await?;
         }
-        if !self.dry_run {
-            self.insert_transfer(&Transfer {
-                id,
-                volume,
-                snapshot: Some(source.id),
-                is_temporary,
-                tenant,
-                checksum: None,
-            })
-            .await?;
-        }
+        self.insert_transfer(&Transfer {
+            id,
+            volume,
+            snapshot: Some(source.id),
+            is_temporary,
+            tenant,
+            checksum: None,
+        })
+        .await?;
         Ok(Outcome::Created)
     }
 
@@ -243,9 +239,6 @@ impl Apply<'_> {
         let Some(mut volume) = volume.filter(is_open) else {
             return Err(object(id).wrong_state("is not an import that accepts data"));
         };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(SET_TRANSFER_CHECKSUM, (checksum, id)).await?;
         if is_padded(image_bytes, volume.row.size) {
             volume
@@ -277,9 +270,6 @@ impl Apply<'_> {
                 consequence = Some(("export", "its temporary snapshot"));
             }
             _ => {}
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         self.run(DELETE_TRANSFER, id).await?;
         if let (true, Some((kind, deleted)), Some(Volume { name, .. })) = (is_expired, consequence, &volume) {

@@ -145,9 +145,6 @@ impl Apply<'_> {
             let state = format!("cannot be created: the cluster has the maximum of {MAX_WEBHOOKS} webhooks");
             return Err(object.wrong_state(state));
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         let values = (&spec.name, Json(spec), Json(&Outbox::default()), self.index);
         self.run(INSERT_WEBHOOK, values).await?;
         let message = format!("Webhook {} was created.", spec.name);
@@ -167,9 +164,6 @@ impl Apply<'_> {
 
     pub(crate) async fn advance_webhook(&mut self, args: &AdvanceWebhook) -> ApplyResult {
         let object = self.require_webhook(&args.name, Some(args.expect)).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(SET_OUTBOX, (Json(&args.outbox), self.index, &args.name))
             .await?;
         if args.dropped {
@@ -181,9 +175,6 @@ impl Apply<'_> {
 
     pub(crate) async fn delete_webhook(&mut self, name: &str, expect: Option<u64>) -> ApplyResult {
         let object = self.require_webhook(name, expect).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(DELETE_WEBHOOK, name).await?;
         let message = format!("Webhook {name} was deleted.");
         self.info("webhook-deleted", &object, &message).await?;

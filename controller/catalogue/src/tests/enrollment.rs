@@ -88,7 +88,6 @@ async fn expired_join_token_is_rejected() {
             tenant,
         });
         c.run(old).await.unwrap();
-        // Call `apply` directly: a dry run has no timestamp and does not check expiry.
         let command = Command {
             at: "2026-01-01T00:00:00.000Z".into(),
             principal: None,

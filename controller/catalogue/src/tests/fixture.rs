@@ -12,7 +12,7 @@ use stor_catalogue::snapshot::{CreateSnapshots, NewSnapshot, RollBack};
 use stor_catalogue::volume::{
     self, NewVolume, Placement, StoredVolumeSpec, Volume, VolumeFormat, VolumePhase,
 };
-use stor_catalogue::{MIGRATOR, Outcome, Reply, apply, check};
+use stor_catalogue::{MIGRATOR, Outcome, Reply, apply};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::Change;
 use uuid::Uuid;
@@ -46,15 +46,22 @@ impl Catalogue {
         }
     }
 
-    pub(crate) async fn run(&mut self, action: Action) -> Reply {
-        // A dry run must predict success or rejection correctly, and must not write.
+    /// The reply to an action whose writes are undone.
+    pub(crate) async fn try_out(&mut self, action: Action) -> Reply {
+        let command = Command {
+            at: "2026-01-01T00:00:00Z".into(),
+            principal: None,
+            action,
+        };
         let before = dump(&mut self.conn, nothing).await;
-        let dry = check(&mut self.conn, &action, None).await.unwrap();
-        assert_eq!(
-            before,
-            dump(&mut self.conn, nothing).await,
-            "a dry run changed the database"
-        );
+        let rehearsal = stor_catalogue::rehearse(&mut self.conn, self.index + 1, vec![command]).await;
+        let after = dump(&mut self.conn, nothing).await;
+        assert_eq!(before, after, "a dry run changed the database");
+        rehearsal.unwrap().reply
+    }
+
+    pub(crate) async fn run(&mut self, action: Action) -> Reply {
+        let before = dump(&mut self.conn, nothing).await;
         self.index += 1;
         let command = Command {
             at: format!("2026-01-01T00:00:{:02}Z", self.index % 60)
@@ -64,11 +71,6 @@ impl Catalogue {
             action,
         };
         let reply = apply(&mut self.conn, self.index, &command).await.unwrap();
-        match (&dry, &reply) {
-            (Ok(_), Ok(_)) => {}
-            (Err(dry), Err(reply)) => assert_eq!(dry, reply),
-            (dry, reply) => panic!("the dry run returned {dry:?}, but applying returned {reply:?}"),
-        }
         if reply.is_err() {
             assert_eq!(
                 before,

@@ -144,7 +144,7 @@ async fn refusals(
             .execute(sqlx::raw_sql(AssertSqlSafe(script)))
             .await
             .unwrap();
-        let reply = check(&mut c.conn, action, None).await.unwrap();
+        let reply = c.try_out(action.clone()).await;
         c.conn.execute("ROLLBACK").await.unwrap();
         let answer = reply.map_or_else(|rejected| rejected.to_string(), |outcome| format!("{outcome:?}"));
         let Some(index) = states.iter().position(|(_, words, _)| answer.contains(words)) else {

@@ -102,9 +102,7 @@ async fn create_is_idempotent_and_conflicts_name_the_difference() {
         dir: "/pools/s1-too".into(),
         ..pool_spec("s1")
     };
-    let allowed = check(&mut c.conn, &Action::CreatePool(beside), None)
-        .await
-        .unwrap();
+    let allowed = c.try_out(Action::CreatePool(beside)).await;
     assert_eq!(allowed, Ok(Outcome::Created));
     let diskless = c.run(Action::CreatePool(pool_spec("k1"))).await.unwrap_err();
     assert_eq!(diskless.to_string(), "node k1 is diskless and cannot have pools");

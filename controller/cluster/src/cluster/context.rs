@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::future::BoxFuture;
 use stor_catalogue::audit::DENIED_REQUEST;
 use stor_catalogue::command::{By, Note};
-use stor_catalogue::{Action, Command, Outcome, Rehearsal, Reply};
+use stor_catalogue::{Action, Outcome, Reply};
 
-use super::{Cluster, ClusterError, ReadView, now};
+use super::{Cluster, ClusterError, ReadView};
 
 /// A cluster and the principal that acts on it.
 #[derive(Clone, Debug)]
@@ -68,7 +68,7 @@ impl Context {
             return Err(ClusterError::NotLeader);
         }
         let mut view = self.cluster.read_view().await?;
-        view.tenant.clone_from(&self.principal.tenant);
+        view.principal = Some(self.principal.clone());
         Ok(view)
     }
 
@@ -90,20 +90,6 @@ impl Context {
     /// Whether the request has changed the catalogue.
     pub fn has_committed(&self) -> bool {
         self.has_committed.load(Ordering::Relaxed)
-    }
-
-    /// Returns what `actions` would do, without committing them. Cancel-safe.
-    pub(crate) async fn rehearse(&self, actions: Vec<Action>) -> Result<Rehearsal, ClusterError> {
-        let command = |action| Command {
-            at: now(),
-            principal: Some(self.principal.clone()),
-            action,
-        };
-        let commands: Vec<_> = actions.into_iter().map(command).collect();
-        let raft = &self.cluster.raft;
-        Ok(raft
-            .rehearse(move |conn, index| stor_catalogue::rehearse(conn, index, commands))
-            .await?)
     }
 
     /// Records an operation that does not change the catalogue in the audit log. Call it before the

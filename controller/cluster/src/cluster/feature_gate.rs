@@ -6,26 +6,20 @@
 use std::sync::atomic::Ordering;
 
 use stor_catalogue::command::By;
-use stor_catalogue::{Action, Kind, Loading, Object, Rejected, Reply, cluster};
+use stor_catalogue::{Action, Kind, Object, Rejected, Reply, cluster};
 
 use super::{Cluster, ClusterError, ReadView};
 
 impl ReadView {
-    /// Performs a dry run: returns the reply that the caller would get by proposing `action`.
-    pub fn check<'a>(&'a mut self, action: &'a Action) -> Loading<'a, Reply> {
-        Box::pin(async move {
-            // The catalogue's own rejection comes first, because it names the object.
-            let reply = stor_catalogue::check(&mut self.transaction, action, self.tenant.as_deref()).await?;
-            let required = action.required_version();
-            if reply.is_err() || required == 0 || cluster::feature_version(self.rows()).await? >= required {
-                return Ok(reply);
-            }
-            let id = cluster::cluster_id(self.rows()).await?.unwrap_or_default();
-            Ok(Err(Rejected::until_upgraded(Object::new(
-                Kind::Cluster,
-                id.to_string(),
-            ))))
-        })
+    /// Turns the reply of a dry run into a rejection if the cluster lacks the feature version `required`. The
+    /// catalogue's own rejection comes first, because it names the object.
+    pub(super) async fn gate(&mut self, required: u32, reply: Reply) -> sqlx::Result<Reply> {
+        if reply.is_err() || required == 0 || cluster::feature_version(self.rows()).await? >= required {
+            return Ok(reply);
+        }
+        let id = cluster::cluster_id(self.rows()).await?.unwrap_or_default();
+        let cluster = Object::new(Kind::Cluster, id.to_string());
+        Ok(Err(Rejected::until_upgraded(cluster)))
     }
 }
 
@@ -50,7 +44,7 @@ impl Cluster {
             return Ok(None);
         }
         let mut view = self.session_read_view().await?;
-        view.tenant = by.and_then(|by| by.tenant.clone());
+        view.principal = by.cloned();
         Ok(view.check(action).await?.err())
     }
 }

@@ -4,6 +4,7 @@
 mod callers;
 mod context;
 mod desired_changes;
+mod dry_run;
 mod feature_gate;
 mod followers;
 mod grpc;
@@ -156,8 +157,12 @@ impl From<sqlx::Error> for ClusterError {
 /// A consistent read view of the cluster: a read transaction on the catalogue, and the observed state.
 pub struct ReadView {
     transaction: Transaction<'static, Sqlite>,
-    /// The tenant to which [`Context::read_view`] restricted this view.
-    tenant: Option<String>,
+    raft: Node<Catalogue>,
+    /// The view has at least the log entries up to this index.
+    applied: u64,
+    is_overtaken: bool,
+    /// The client for whom [`Context::read_view`] made this view.
+    principal: Option<By>,
     /// The state reported by satellites.
     pub observations: Observations,
 }
@@ -179,12 +184,12 @@ impl ReadView {
     /// Returns the tenant to whose objects the caller is restricted, or `None` if the caller may see all
     /// objects.
     pub fn tenant(&self) -> Option<&str> {
-        self.tenant.as_deref()
+        self.principal.as_ref()?.tenant.as_deref()
     }
 
     /// Whether the caller may see an object that belongs to `owner`.
     pub fn may_see(&self, owner: Option<&String>) -> bool {
-        self.tenant.is_none() || owner == self.tenant.as_ref()
+        self.tenant().is_none() || owner.map(String::as_str) == self.tenant()
     }
 
     /// Returns the transaction's connection, for the queries of [`stor_catalogue`].
@@ -350,10 +355,13 @@ impl Cluster {
             } else {
                 self.raft.reader()
             };
-            let transaction = reader.begin().await?;
+            let applied = *self.raft.applied().borrow();
             Ok(ReadView {
-                transaction,
-                tenant: None,
+                applied,
+                transaction: reader.begin().await?,
+                raft: self.raft.clone(),
+                is_overtaken: false,
+                principal: None,
                 observations: self.observed.snapshot(),
             })
         })

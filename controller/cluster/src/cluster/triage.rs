@@ -42,11 +42,11 @@ impl Cluster {
         select: impl FnOnce(&mut VolumeIndex, &Observations) -> T,
     ) -> Result<(ReadView, T), ClusterError> {
         // The transaction starts under the lock, so that it is never older than the index.
-        let (tenant, observations) = (view.tenant.clone(), view.end());
+        let (principal, observations) = (view.principal.clone(), view.end());
         let mut shared = self.volume_index.lock().await;
         let term = self.raft.leadership().borrow().term;
         let mut view = ReadView {
-            tenant,
+            principal,
             observations,
             ..self.local_read_view().await?
         };

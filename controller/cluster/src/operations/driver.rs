@@ -4,7 +4,7 @@
 use futures_util::future::BoxFuture;
 use stor_api::objects::{Consequence, PLAN_CHANGED, PlacementVerdict, Plan};
 use stor_catalogue::feature_version::ATOMIC_CHANGES;
-use stor_catalogue::{Action, Outcome, Rejected};
+use stor_catalogue::{Action, Outcome, Rehearsal, Rejected};
 use tokio::sync::MutexGuard;
 
 use super::{
@@ -99,19 +99,14 @@ impl Draft {
         let Some(first) = self.actions.first() else {
             return Ok(Ok(plan));
         };
-        match view.check(first).await? {
+        let Rehearsal { states, reply } = view.rehearse(&self.actions).await?;
+        match reply {
             Err(rejected) => return Ok(Err(rejected)),
             Ok(Outcome::Unchanged) if !self.has_steps_if_unchanged => {
                 plan.steps.clear();
                 consequences::add_existing(view, first, &mut plan).await?;
             }
-            Ok(_) => {
-                let rejected = consequences::add(ctx, view, &self.actions, &mut plan).await?;
-                // The rehearsal sees a newer catalogue than the view, from which the commands were drafted.
-                if let Some(rejected) = rejected.filter(|rejected| !self.is_outdated(rejected)) {
-                    return Ok(Err(rejected));
-                }
-            }
+            Ok(_) => consequences::add(ctx, view, &self.actions, &states, &mut plan).await?,
         }
         Ok(Ok(plan))
     }
@@ -201,6 +196,10 @@ impl Attempt<'_> {
         Ok(self.view.insert(view))
     }
 
+    fn is_overtaken(&self) -> bool {
+        self.view.as_ref().is_some_and(ReadView::is_overtaken)
+    }
+
     /// Ends the read before a wait. The next view is a new one.
     pub(super) fn end_read(&mut self) {
         self.view = None;
@@ -242,7 +241,12 @@ fn drive<'a>(ctx: &'a Context, options: Options, operation: Box<Operation<'a>>) 
         while attempts < MAX_ATTEMPTS {
             let (view, turn) = (None, None);
             let mut attempt = Attempt { ctx, view, turn };
+            let may_repeat = attempts + 1 < MAX_ATTEMPTS;
             let draft = match operation(&mut attempt).await {
+                Err(_) if may_repeat && attempt.is_overtaken() => {
+                    attempts += 1;
+                    continue;
+                }
                 Err(error @ OperationError::NoPlacement(..)) => {
                     // A new leader may still be waiting for the nodes. Neither the read nor the turn is held meanwhile.
                     let observed = attempt.view.take().map(ReadView::end);
@@ -268,12 +272,16 @@ fn drive<'a>(ctx: &'a Context, options: Options, operation: Box<Operation<'a>>) 
             };
             if options.dry_run {
                 attempt.turn = None;
-                return draft.preview(ctx, attempt.view().await?).await;
-            }
-            draft.ensure_confirmed(&mut attempt).await?;
-            attempt.end_read();
-            if let Some(outcome) = draft.propose(ctx).await? {
-                return Ok(Done::Applied(outcome));
+                let planned = draft.preview(ctx, attempt.view().await?).await;
+                if !(may_repeat && attempt.is_overtaken()) {
+                    return planned;
+                }
+            } else {
+                draft.ensure_confirmed(&mut attempt).await?;
+                attempt.end_read();
+                if let Some(outcome) = draft.propose(ctx).await? {
+                    return Ok(Done::Applied(outcome));
+                }
             }
             attempts += 1;
         }

@@ -118,7 +118,6 @@ async fn enrollment_status(
     let (mut view, role) = (cluster.read_view().await?, Role::Node.as_str());
     let current = enrollment::identity_key(view.rows(), role, &request.name).await?;
     let is_revoked = ca::is_revoked(view.rows(), &key.0).await?;
-    let token = enrollment::join_token(view.rows(), &request.token).await?;
     let join = Action::Join(Join {
         token: request.token,
         secret: secret.hash(),
@@ -126,13 +125,8 @@ async fn enrollment_status(
         name: request.name,
         key: key.0.clone(),
     });
-    // A dry run has no timestamp, and does not check the expiry.
-    let expires = token.and_then(|token| token.expires.timestamp());
-    let token_error = match (view.check(&join).await?, expires) {
-        (Err(rejected), _) => format!("the cluster rejects the join token: {rejected}"),
-        (Ok(_), Some(at)) if at < jiff::Timestamp::now() => format!("the join token expired at {at}"),
-        (Ok(_), _) => String::new(),
-    };
+    let rejection = view.check(&join).await?.err();
+    let token_error = rejection.map_or_default(|one| format!("the cluster rejects the join token: {one}"));
     let is_valid = token_error.is_empty();
     let state = match current {
         Some(current) if is_valid && current == key.0 => proto::KeyState::Current,

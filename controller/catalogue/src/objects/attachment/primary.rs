@@ -53,7 +53,7 @@ impl Apply<'_> {
         let node = self.require_node(&attach.node).await?;
         Self::check_node_tenant(&volume, &node)?;
         if let Some(done) = self.attach_shared(&volume, attach).await? {
-            if initializes(&volume, attach) && !self.dry_run {
+            if initializes(&volume, attach) {
                 self.set_unformatted(attach.volume, false).await?;
             }
             return Ok(done);
@@ -69,10 +69,8 @@ impl Apply<'_> {
                     if !initializes(&volume, attach) {
                         return Ok(Outcome::Unchanged);
                     }
-                    if !self.dry_run {
-                        self.set_unformatted(attach.volume, false).await?;
-                        self.touch(owner).await?;
-                    }
+                    self.set_unformatted(attach.volume, false).await?;
+                    self.touch(owner).await?;
                     return Ok(Outcome::Changed);
                 };
                 if !force {
@@ -89,9 +87,6 @@ impl Apply<'_> {
         };
         let row = decide(&volume.row, &change).map_err(|rejection| view_rejected(&volume, rejection))?;
         self.check_node_volume_limit(attach).await?;
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         let row = self.store_row(&volume, row).await?;
         self.fence_other_nodes(&volume, attach).await?;
         let current = Attachment {
@@ -145,9 +140,6 @@ impl Apply<'_> {
         if !force && detaching {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         if force {
             let row = self.store_row(&volume, row).await?;
             self.record_change_events(&volume, &row, &change).await?;
@@ -178,9 +170,6 @@ impl Apply<'_> {
         };
         if let Some(difference) = current.difference(attach) {
             return Err(object.exists(difference));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         let statement = if volume.secondaries.contains_key(node) {
             WITHDRAW_SECONDARY_DETACH

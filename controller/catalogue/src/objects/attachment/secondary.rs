@@ -79,9 +79,6 @@ impl Apply<'_> {
             return Err(object.wrong_state(state));
         }
         self.check_node_volume_limit(attach).await?;
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         let values = (
             attach.volume,
             &attach.node,
@@ -132,7 +129,6 @@ impl Apply<'_> {
         };
         match change {
             SecondaryChange::Detach { force: false } if attachment.detaching => Ok(Outcome::Unchanged),
-            SecondaryChange::Detach { .. } if self.dry_run => Ok(Outcome::Changed),
             SecondaryChange::Detach { force: false } => {
                 self.run(MARK_SECONDARY_DETACHING, (id, node)).await?;
                 self.notify_attached_nodes(&volume).await
@@ -156,9 +152,6 @@ impl Apply<'_> {
         (node, attachment): (&str, &Attachment),
         clean: bool,
     ) -> ApplyResult {
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         if clean {
             self.detach_secondary(volume, node, (Severity::Info, "")).await?;
         } else {
@@ -194,9 +187,7 @@ impl Apply<'_> {
         {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.remove_secondary(volume.row.volume, node).await?;
-        }
+        self.remove_secondary(volume.row.volume, node).await?;
         Ok(Outcome::Changed)
     }
 
@@ -215,9 +206,6 @@ impl Apply<'_> {
             force: false,
         };
         let row = decide(&volume.row, &change).map_err(|rejection| view_rejected(volume, rejection))?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let row = self.store_row(volume, row).await?;
         self.remove_secondary(volume.row.volume, node).await?;
         self.set_attachment(volume.row.volume, attachment).await?;

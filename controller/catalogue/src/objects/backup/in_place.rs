@@ -45,16 +45,14 @@ impl Apply<'_> {
                 .await?;
             state.previous = Some((new.id, new.name));
         }
-        if !self.dry_run {
-            self.start_overwrite(&volume, request, *state).await?;
-            let (name, remote) = (&volume.name, &request.remote);
-            let message = format!(
-                "Volume {name} is being overwritten with backup {} in remote {remote}.",
-                source.backup
-            );
-            self.warn("backup-restoring", &Object::new(Kind::Volume, name), &message)
-                .await?;
-        }
+        self.start_overwrite(&volume, request, *state).await?;
+        let (name, remote) = (&volume.name, &request.remote);
+        let message = format!(
+            "Volume {name} is being overwritten with backup {} in remote {remote}.",
+            source.backup
+        );
+        self.warn("backup-restoring", &Object::new(Kind::Volume, name), &message)
+            .await?;
         Ok(Outcome::Created)
     }
 
@@ -78,9 +76,9 @@ impl Apply<'_> {
     pub(crate) async fn check_overwrite(&mut self, volume: &Volume, request: &InPlace) -> ApplyResult<()> {
         ensure_same_format(volume, &request.record.description)?;
         self.require_job_slot(&request.remote).await?;
-        let dry_run = std::mem::replace(&mut self.dry_run, true);
+        self.begin_trial().await?;
         let checked = self.grow_for(volume, request).await;
-        self.dry_run = dry_run;
+        self.end_trial(false).await?;
         checked
     }
 

@@ -64,9 +64,6 @@ impl Apply<'_> {
         to: Option<&str>,
     ) -> ApplyResult {
         let mut job = self.job_on(id, from).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         if let (Task::Overwrite(task), Some(node)) = (&mut job.task, to) {
             self.bind_overwrite(task, node).await?;
         }
@@ -86,26 +83,22 @@ impl Apply<'_> {
     pub(crate) async fn finish_backup_job(&mut self, end: &JobEnd) -> ApplyResult {
         let job = self.job_on(end.id, end.node.as_deref()).await?;
         self.conclude(&job, &end.result).await?;
-        if !self.dry_run {
-            self.update_backup_damage(&job, end).await?;
-        }
+        self.update_backup_damage(&job, end).await?;
         if end.found_rival
-            && !self.dry_run
             && let Some(volume) = volume::volume(self.conn, VolumeId(subjects(&job.task).0)).await?
         {
             self.record_rival(&volume, &job.remote).await?;
         }
-        if let Some(seen) = end.higher_sequence.filter(|_| !self.dry_run) {
+        if let Some(seen) = end.higher_sequence {
             self.raise_sequence(seen).await?;
         }
-        if end.is_remote_full && !self.dry_run {
+        if end.is_remote_full {
             self.run(EXPIRE_DELETED_BACKUPS, &job.remote).await?;
         }
         if end.discard {
             self.discard_upload(&job).await?;
         }
-        if !self.dry_run
-            && self.check_scheduled_backup(&job, end).await?
+        if self.check_scheduled_backup(&job, end).await?
             && let Some(prune) = &end.prune
         {
             let task = Task::Delete(prune.subject.clone());
@@ -184,7 +177,7 @@ impl Apply<'_> {
     async fn discard_upload(&mut self, job: &Job) -> ApplyResult<()> {
         match &job.task {
             // The catalogue's backups have no snapshot.
-            Task::Backup(description) if !self.dry_run && !description.snapshot_id.is_nil() => {
+            Task::Backup(description) if !description.snapshot_id.is_nil() => {
                 // The last bits of an ID are random, so this one is unused.
                 let id = Uuid::from_u128(job.id.as_u128() ^ 1 << 16);
                 self.insert_backup_job(
@@ -201,8 +194,6 @@ impl Apply<'_> {
     async fn conclude(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         if let Task::Restore { target_name, .. } = &job.task {
             self.delete_unrestored_volume(target_name, job, result).await
-        } else if self.dry_run {
-            Ok(())
         } else {
             self.record_job_end(job, result).await?;
             self.update_recent_backups(job, result).await?;
@@ -223,15 +214,12 @@ impl Apply<'_> {
         result: &JobResult,
     ) -> ApplyResult<()> {
         // Check first, because a rejection must not follow a write.
-        let dry_run = std::mem::replace(&mut self.dry_run, true);
+        self.begin_trial().await?;
         let checked = self.delete_volume(name, None, false).await;
-        self.dry_run = dry_run;
+        self.end_trial(false).await?;
         checked?;
-        if !dry_run {
-            self.record_job_end(job, result).await?;
-            self.delete_volume(name, None, false).await?;
-        }
-        Ok(())
+        self.record_job_end(job, result).await?;
+        self.delete_volume(name, None, false).await.map(drop)
     }
 
     /// Ends the restore of a volume, if it has one, because the volume has become available or is being deleted.

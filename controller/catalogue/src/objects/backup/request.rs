@@ -103,11 +103,9 @@ impl Apply<'_> {
         if existing.is_none() {
             self.create_snapshots(new.id.0, std::slice::from_ref(new)).await?;
         }
-        if !self.dry_run {
-            let snapshot = existing.map_or(new.id, |snapshot| snapshot.id);
-            self.queue_backup((job.id, &job.remote), snapshot, None, full)
-                .await?;
-        }
+        let snapshot = existing.map_or(new.id, |snapshot| snapshot.id);
+        self.queue_backup((job.id, &job.remote), snapshot, None, full)
+            .await?;
         Ok(Outcome::Created)
     }
 
@@ -211,9 +209,7 @@ impl Apply<'_> {
             }
         }
         self.require_job_slot(remote).await?;
-        if !self.dry_run {
-            self.insert_backup_job((id, remote), &task).await?;
-        }
+        self.insert_backup_job((id, remote), &task).await?;
         Ok(Outcome::Created)
     }
 
@@ -239,9 +235,6 @@ impl Apply<'_> {
         }
         self.require_job_slot(&job.remote).await?;
         self.create_volume(new).await?;
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.set_unformatted(new.id, source.unformatted).await?;
         // The new volume belongs to neither the claim nor the schedule of the old one.
         let mut properties = source.properties.clone();

@@ -132,7 +132,7 @@ impl Apply<'_> {
         let outcome = self
             .request_backup_job((*id, remote), Task::Delete(subject.clone()))
             .await?;
-        if self.dry_run || outcome == Outcome::Unchanged {
+        if outcome == Outcome::Unchanged {
             return Ok(outcome);
         }
         let now = self.trash_time().await?;
@@ -172,7 +172,6 @@ impl Apply<'_> {
         match self.is_purging(remote, snapshot, name).await? {
             None => return Ok(Outcome::Unchanged),
             Some(true) => return Err(object.wrong_state("is being purged")),
-            Some(false) if self.dry_run => return Ok(Outcome::Changed),
             Some(false) => {}
         }
         self.run(FORGET_DELETED_BACKUP, (remote, snapshot, Json(name)))
@@ -187,13 +186,11 @@ impl Apply<'_> {
         let outcome = self
             .request_backup_job((job.id, &job.remote), Task::Delete(job.subject.clone()))
             .await?;
-        if !self.dry_run {
-            let now = self.trash_time().await?;
-            for (name, snapshot) in &job.subject.backups {
-                let times = (&now.time, now.clock, PURGE_RETRY);
-                self.run(BEGIN_PURGE, (&job.remote, snapshot, Json(name), times))
-                    .await?;
-            }
+        let now = self.trash_time().await?;
+        for (name, snapshot) in &job.subject.backups {
+            let times = (&now.time, now.clock, PURGE_RETRY);
+            self.run(BEGIN_PURGE, (&job.remote, snapshot, Json(name), times))
+                .await?;
         }
         Ok(outcome)
     }

@@ -55,9 +55,6 @@ impl Apply<'_> {
             return Ok(Outcome::Unchanged);
         }
         volume.ensure_may(Intent::Configure)?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let (phase, severity, change) = if args.enabled {
             (ChecksumPhase::Converting, Severity::Info, "turned on")
         } else if volume.damage.lost.is_empty() {
@@ -81,9 +78,6 @@ impl Apply<'_> {
         let volume = self.require_verified(args.volume).await?;
         let object = volume.object();
         expect_revision(&object, Some(args.expect), volume.row.revision)?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let phase = if args.complete {
             ChecksumPhase::On
         } else {
@@ -112,13 +106,11 @@ impl Apply<'_> {
         if volume.row.view.epoch.0 != args.epoch || !volume.has_checksums() {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            let run = volume.scrub_run();
-            self.change_damage(&volume, |damage| {
-                damage.apply_engine_list(args.epoch, &args.offsets, run);
-            })
-            .await?;
-        }
+        let run = volume.scrub_run();
+        self.change_damage(&volume, |damage| {
+            damage.apply_engine_list(args.epoch, &args.offsets, run);
+        })
+        .await?;
         Ok(Outcome::Changed)
     }
 

@@ -34,9 +34,6 @@ impl Apply<'_> {
         if class.spec == *spec {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         if !class.spec.places_like(spec) {
             self.run(PIN_CLASS, (Json(&class.spec), &spec.name)).await?;
         }
@@ -86,9 +83,6 @@ impl Apply<'_> {
             }
             return Err(object.exists(class_difference(&class.spec, spec)));
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.run(INSERT_CLASS, &spec.name).await?;
         self.store_class(spec).await?;
         // Volumes may remain from a deleted class of this name.
@@ -109,9 +103,6 @@ impl Apply<'_> {
         // An operator may delete a class, but not lift a ceiling.
         if class.ceiling.is_limited() {
             return Err(object.in_use("it has an I/O ceiling"));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         if !class.spec.timeouts.is_default() {
             self.publish_timeouts(name).await?;

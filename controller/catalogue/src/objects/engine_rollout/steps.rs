@@ -42,9 +42,6 @@ impl Apply<'_> {
         if new.engines.is_empty() {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.forget_engine_rollout().await?;
         self.run(INSERT_ENGINE_CHANGES, Json(&new.engines)).await?;
         self.save_rollout(Rollout {
@@ -77,9 +74,6 @@ impl Apply<'_> {
         if rollout.phase.goes_back() {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.touch_changing_engines().await?;
         // A change without an outcome may still take effect, so it is rolled back too.
         for statement in [DELETE_UNSTARTED_ENGINE_CHANGES, RESET_ENGINE_CHANGES] {
@@ -97,9 +91,6 @@ impl Apply<'_> {
 
     pub(crate) async fn advance_engine_rollout(&mut self, expect: u64, step: &RolloutStep) -> ApplyResult {
         let (object, mut rollout) = self.require_rollout(Some(expect)).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         match step {
             RolloutStep::Start(positions) => {
                 for position in positions {

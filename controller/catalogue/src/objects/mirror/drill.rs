@@ -19,9 +19,6 @@ pub struct CloneStandbys {
 
 impl Apply<'_> {
     pub(crate) async fn clone_standbys(&mut self, args: &CloneStandbys) -> ApplyResult {
-        if self.dry_run {
-            return self.create_clones(args).await;
-        }
         // A clone may be rejected for the space that the earlier ones have taken.
         self.begin_trial().await?;
         let result = self.create_clones(args).await;
@@ -33,9 +30,7 @@ impl Apply<'_> {
         for (restore, properties) in &args.clones {
             self.require_free_name(&restore.new.name).await?;
             Box::pin(self.restore_snapshot(restore)).await?;
-            if !self.dry_run {
-                self.store_properties(restore.new.id, properties).await?;
-            }
+            self.store_properties(restore.new.id, properties).await?;
         }
         Ok(Outcome::Created)
     }

@@ -132,14 +132,12 @@ impl Apply<'_> {
             }
             None => (self.at, Outcome::Created),
         };
-        if !self.dry_run {
-            let created = created.clone();
-            self.store_group(MirrorGroup {
-                created,
-                ..group.clone()
-            })
-            .await?;
-        }
+        let created = created.clone();
+        self.store_group(MirrorGroup {
+            created,
+            ..group.clone()
+        })
+        .await?;
         Ok(outcome)
     }
 
@@ -162,12 +160,10 @@ impl Apply<'_> {
         for name in &names {
             self.deletable_mirror(name).await?;
         }
-        if !self.dry_run {
-            for name in &names {
-                self.delete_mirror(name).await?;
-            }
-            self.run(DELETE_MIRROR_GROUP, args.id).await?;
+        for name in &names {
+            self.delete_mirror(name).await?;
         }
+        self.run(DELETE_MIRROR_GROUP, args.id).await?;
         Ok(Outcome::Changed)
     }
 

@@ -46,9 +46,7 @@ impl Apply<'_> {
                 return Ok(Outcome::Unchanged);
             }
             mirror.max_age = *max_age;
-            if !self.dry_run {
-                self.store_mirror(mirror).await?;
-            }
+            self.store_mirror(mirror).await?;
             return Ok(Outcome::Changed);
         }
         let object = Object::new(Kind::Volume, &new.name);
@@ -63,18 +61,16 @@ impl Apply<'_> {
         }
         self.require_mirror_slots(&new.name, 1).await?;
         self.create_volume(new).await?;
-        if !self.dry_run {
-            let mirror = self.new_mirror(new.id, remote, source);
-            self.store_mirror(Mirror {
-                is_primary: false,
-                max_age: *max_age,
-                ..mirror
-            })
+        let mirror = self.new_mirror(new.id, remote, source);
+        self.store_mirror(Mirror {
+            is_primary: false,
+            max_age: *max_age,
+            ..mirror
+        })
+        .await?;
+        let message = format!("follows the backups of {source} in remote {remote}");
+        self.mirror_event(Severity::Info, "mirror-created", &new.name, &message)
             .await?;
-            let message = format!("follows the backups of {source} in remote {remote}");
-            self.mirror_event(Severity::Info, "mirror-created", &new.name, &message)
-                .await?;
-        }
         Ok(Outcome::Created)
     }
 
@@ -125,9 +121,6 @@ impl Apply<'_> {
 
     pub(crate) async fn delete_mirror(&mut self, name: &str) -> ApplyResult {
         let mut mirror = self.deletable_mirror(name).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.stop_mirror(&mut mirror).await?;
         if mirror.is_standby() {
             // The snapshots now belong to the user.

@@ -43,10 +43,8 @@ impl Apply<'_> {
             self.check_step(&mirror, &volume, &request.step).await?;
             checked.push((mirror, volume));
         }
-        if !self.dry_run {
-            for (mirror, volume) in checked {
-                self.take_step(mirror, &volume, &request.step).await?;
-            }
+        for (mirror, volume) in checked {
+            self.take_step(mirror, &volume, &request.step).await?;
         }
         Ok(Outcome::Changed)
     }

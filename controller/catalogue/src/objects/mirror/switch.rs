@@ -29,9 +29,9 @@ impl Apply<'_> {
             let mirror = existing.unwrap_or_else(|| self.new_mirror(id, &entry.remote, &entry.name));
             if is_due(request.switch, &mirror, &volume, entry.has_conflict)? {
                 if request.switch == Switch::Force {
-                    let dry_run = std::mem::replace(&mut self.dry_run, true);
+                    self.begin_trial().await?;
                     let checked = self.undo_update(&mirror, &volume, entry).await;
-                    self.dry_run = dry_run;
+                    self.end_trial(false).await?;
                     checked?;
                 }
                 due.push((mirror, volume, entry));
@@ -40,24 +40,22 @@ impl Apply<'_> {
         if due.is_empty() {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            let volumes: Vec<_> = due
-                .iter()
-                .filter(|one| one.0.is_primary)
-                .map(|one| one.0.volume)
-                .collect();
-            let group = (2..=MAX_GROUP_SIZE).contains(&volumes.len()).then_some(Group {
-                id: request.id,
-                volumes,
-            });
-            for (mut mirror, volume, entry) in due {
-                mirror.remote.clone_from(&entry.remote);
-                mirror.findings.generation = mirror.findings.generation.max(entry.generation.unwrap_or(0));
-                self.switch(&mut mirror, &volume, entry, request).await?;
-                mirror.marker_group = group.clone().filter(|_| mirror.is_demoting());
-                (mirror.is_deleted, mirror.since, mirror.findings.conflict) = (false, self.index, None);
-                self.store_mirror(mirror).await?;
-            }
+        let volumes: Vec<_> = due
+            .iter()
+            .filter(|one| one.0.is_primary)
+            .map(|one| one.0.volume)
+            .collect();
+        let group = (2..=MAX_GROUP_SIZE).contains(&volumes.len()).then_some(Group {
+            id: request.id,
+            volumes,
+        });
+        for (mut mirror, volume, entry) in due {
+            mirror.remote.clone_from(&entry.remote);
+            mirror.findings.generation = mirror.findings.generation.max(entry.generation.unwrap_or(0));
+            self.switch(&mut mirror, &volume, entry, request).await?;
+            mirror.marker_group = group.clone().filter(|_| mirror.is_demoting());
+            (mirror.is_deleted, mirror.since, mirror.findings.conflict) = (false, self.index, None);
+            self.store_mirror(mirror).await?;
         }
         Ok(Outcome::Changed)
     }
@@ -131,9 +129,6 @@ impl Apply<'_> {
         };
         let snapshot = self.require_snapshot(point.snapshot).await?;
         self.roll_back_to(volume, rollback, &snapshot).await?;
-        if self.dry_run {
-            return Ok(());
-        }
         let state = RestoreState {
             job: None,
             previous: Some((point.snapshot, point.name.clone())),

@@ -30,9 +30,6 @@ impl Apply<'_> {
             let state = "is diskless and never gets replicas; only a storage node can be cordoned";
             return Err(object.wrong_state(state));
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(SET_NODE_CORDONED, (cordoned, self.index, name)).await?;
         let (kind, message) = if cordoned {
             (
@@ -50,9 +47,6 @@ impl Apply<'_> {
         let node = self.require_node(name).await?;
         if node.evacuation == mode {
             return Ok(Outcome::Unchanged);
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         let values = (mode.map(EvacuationMode::word), self.index, name);
         self.run(SET_NODE_EVACUATION, values).await?;

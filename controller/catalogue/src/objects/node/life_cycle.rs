@@ -58,9 +58,6 @@ impl Apply<'_> {
                 return Err(object.wrong_state(state));
             }
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         let values = (
             &spec.name,
             &spec.address,
@@ -98,9 +95,6 @@ impl Apply<'_> {
         if properties == node.properties && address == node.address {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(UPDATE_NODE, (address, Json(&properties), self.index, name))
             .await?;
         if properties != node.properties {
@@ -129,9 +123,6 @@ impl Apply<'_> {
         }
         self.ensure_node_unused(name).await?;
         self.abandon_storage(&object, (name, None), force).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.remove_identity("node", name).await?;
         for statement in [DELETE_NODE_POOLS, DELETE_NODE] {
             self.run(statement, name).await?;
@@ -166,9 +157,6 @@ impl Apply<'_> {
             return Err(object.wrong_state(state));
         }
         self.ensure_node_unused(name).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let key = enrollment::identity_key(self.conn, "node", name).await?;
         self.remove_identity("node", name).await?;
         self.run(MARK_KEY_EXPIRED, key).await?;
@@ -189,9 +177,6 @@ impl Apply<'_> {
             && node.transports == info.transports;
         if same {
             return Ok(Outcome::Unchanged);
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         let values = (
             &info.data_address,
@@ -218,9 +203,6 @@ impl Apply<'_> {
         if node.online == Some(online) {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(UPDATE_NODE_ONLINE, (online, (!online).then_some(self.at), name))
             .await?;
         let object = Object::new(Kind::Node, name);
@@ -235,10 +217,8 @@ impl Apply<'_> {
     }
 
     pub(crate) async fn peer_refused(&mut self, args: &node::PeerRefused) -> ApplyResult {
-        if !self.dry_run {
-            self.warn("peer-refused", &Object::new(args.kind, &args.name), &args.message)
-                .await?;
-        }
+        self.warn("peer-refused", &Object::new(args.kind, &args.name), &args.message)
+            .await?;
         Ok(Outcome::Changed)
     }
 }

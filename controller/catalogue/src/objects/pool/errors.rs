@@ -87,9 +87,6 @@ impl Apply<'_> {
             },
             object,
         ) = self.pool_with_errors(name, node).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let mut totals = before.clone();
         if replicas == 0 && before == PoolErrors::default() {
             // A satellite counts by path, so these errors belong to a deleted pool.
@@ -125,9 +122,6 @@ impl Apply<'_> {
         let (Pool { errors: before, .. }, _) = self.pool_with_errors(&args.name, &args.node).await?;
         if before.errors == 0 {
             return Ok(Outcome::Unchanged);
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         let cleared = PoolErrors {
             counted: before.counted,

@@ -88,9 +88,6 @@ impl Apply<'_> {
             return Err(object.wrong_state("is being extended; retry when that has ended"));
         }
         self.ensure_devices_unused(name, node, &spec.devices).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let extension = Extension {
             revision: self.index,
             spec: spec.clone(),
@@ -106,9 +103,6 @@ impl Apply<'_> {
         else {
             return Ok(Outcome::Unchanged);
         };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let object = pool_object(name, node);
         match &args.result {
             Ok(capacity) => {

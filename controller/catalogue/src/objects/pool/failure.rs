@@ -85,9 +85,6 @@ impl Apply<'_> {
         if !pool.ready || self.pool_has_failed(name, node).await? == failed {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(SET_POOL_FAILED_SINCE, (failed.then_some(self.at), name, node))
             .await?;
         let (severity, kind, status) = if failed {
@@ -120,9 +117,6 @@ impl Apply<'_> {
             };
             let by = format!("it holds the last good replica of {}{more}", named.join(", "));
             return Err(object.in_use(by));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         self.abandon_snapshot_replicas((node, Some(name))).await?;
         self.forget_overwritten_in(node, name).await?;

@@ -40,11 +40,9 @@ impl Apply<'_> {
         if pool.revision != args.expect || pool.identity.as_ref() == Some(&args.identity) {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.run(SET_POOL_IDENTITY, (Json(&args.identity), &args.name, &args.node))
-                .await?;
-            self.touch(&args.node).await?;
-        }
+        self.run(SET_POOL_IDENTITY, (Json(&args.identity), &args.name, &args.node))
+            .await?;
+        self.touch(&args.node).await?;
         Ok(Outcome::Changed)
     }
 }

@@ -33,9 +33,6 @@ impl Apply<'_> {
             };
         }
         self.ensure_storage_unused(spec).await?;
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         let values = (
             &spec.name,
             &spec.node,
@@ -113,9 +110,6 @@ impl Apply<'_> {
     }
 
     pub(crate) async fn pools_observed(&mut self, node: &str, ready: &[String]) -> ApplyResult {
-        if self.dry_run {
-            return Ok(Outcome::Unchanged);
-        }
         let mut outcome = Outcome::Unchanged;
         for name in ready {
             let found = pool::pool(self.conn, name, node).await?;
@@ -165,9 +159,6 @@ impl Apply<'_> {
         if tags == pool.spec.tags && overprovision == pool.spec.overprovision_milli {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(UPDATE_POOL, (Json(&tags), overprovision, self.index, name, node))
             .await?;
         let message = format!("Pool {name} on node {node} was changed.");
@@ -190,9 +181,6 @@ impl Apply<'_> {
             return Err(object.in_use(format!("it holds {}", count(pool.replicas, "replica"))));
         }
         self.abandon_storage(&object, (node, Some(name)), force).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(DELETE_POOL, (name, node)).await?;
         self.touch(node).await?;
         if let (false, Some(reason)) = (pool.ready, unusable_reason) {

@@ -111,9 +111,6 @@ impl Apply<'_> {
         let object = Object::new(Kind::Volume, &adoption.name);
         let before = volume::volume(self.conn, adoption.volume).await?;
         self.check_adoption(adoption, before.as_ref(), &object).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let id = adoption.volume;
         if before.is_none() {
             self.insert_adopted(adoption).await?;

@@ -109,9 +109,6 @@ impl Apply<'_> {
         if current.is_some_and(|timeline| timeline.id == new.id) {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(BEGIN_TIMELINE, (new.id, self.at)).await?;
         self.run(SET_FIRST_NUMBER, new.first_number).await?;
         self.run(MARK_ALL_MAYBE_STALE, self.index).await?;
@@ -185,9 +182,6 @@ impl Apply<'_> {
                 continue;
             }
             changed = true;
-            if self.dry_run {
-                continue;
-            }
             self.run(SET_MAYBE_STALE, (true, self.index, *id)).await?;
             let object = volume.object();
             let message = format!(
@@ -209,9 +203,6 @@ impl Apply<'_> {
                 continue;
             }
             changed = true;
-            if self.dry_run {
-                continue;
-            }
             self.unlock_volume(*id).await?;
             let object = volume.object();
             let message = format!(
@@ -234,9 +225,7 @@ impl Apply<'_> {
         if !changed {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.touch_all().await?;
-        }
+        self.touch_all().await?;
         Ok(Outcome::Changed)
     }
 
@@ -249,9 +238,6 @@ impl Apply<'_> {
                 .is_empty()
         {
             return Ok(Outcome::Unchanged);
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         self.run(COMPLETE_RECOVERY, ()).await?;
         self.resume_access().await?;

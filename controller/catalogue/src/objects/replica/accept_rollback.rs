@@ -33,9 +33,6 @@ impl Apply<'_> {
         let Some(node) = source.map(|member| &member.node) else {
             return Err(view_rejected(&volume, Rejection::NoSuchReplica { replica }).into());
         };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let mut row = volume.row.clone();
         row.view.config = row.view.config.next();
         // The disk may have been rolled back to a state with writes in flight.

@@ -39,9 +39,6 @@ impl Apply<'_> {
         if min > left {
             return Err(view_rejected(&volume, Rejection::TooFewInSync { left, min }).into());
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.set_min_in_sync_policy(&mut volume, explicit, None).await?;
         let row = VolumeRow {
             min_in_sync: minimum,
@@ -71,9 +68,6 @@ impl Apply<'_> {
         {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         volume.spec.replicas = Some(count.replicas);
         self.run(SET_VOLUME_SPEC, (Json(&volume.spec), volume.row.volume))
             .await?;
@@ -100,9 +94,6 @@ impl Apply<'_> {
         explicit: bool,
         target: Option<u8>,
     ) -> ApplyResult<()> {
-        if self.dry_run {
-            return Ok(());
-        }
         let explicit = Some(explicit);
         volume.min_in_sync_policy = MinInSyncPolicy { explicit, target };
         self.store_min_in_sync_policy(&volume.row, volume.min_in_sync_policy)

@@ -69,9 +69,6 @@ impl Apply<'_> {
         let (replica, node) = (ReplicaId(next), placement.node.clone());
         let row = decide(&volume.row, &Change::Place { replica, node })
             .map_err(|rejection| view_rejected(&volume, rejection))?;
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         let values = (id, next, &placement.node, &placement.pool, replaces);
         self.run(INSERT_UNSYNCED_REPLICA, values).await?;
         self.reserve_replica_number(id, replica).await?;
@@ -96,16 +93,14 @@ impl Apply<'_> {
         let Some(dead) = dead.filter(|_| volume.row.revision == args.expect) else {
             return Err(stale_placement(format!("volume {} has changed", volume.name)));
         };
-        if !self.dry_run {
-            self.run(SET_REPLACES, (args.replaces, args.volume, args.replica))
-                .await?;
-            self.store_row(&volume, volume.row.clone()).await?;
-            let message = format!(
-                "The replica that volume {} was moving now replaces the one on node {}, and its source stays.",
-                volume.name, dead.node
-            );
-            self.warn("replica-kept", &volume.object(), &message).await?;
-        }
+        self.run(SET_REPLACES, (args.replaces, args.volume, args.replica))
+            .await?;
+        self.store_row(&volume, volume.row.clone()).await?;
+        let message = format!(
+            "The replica that volume {} was moving now replaces the one on node {}, and its source stays.",
+            volume.name, dead.node
+        );
+        self.warn("replica-kept", &volume.object(), &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -120,9 +115,6 @@ impl Apply<'_> {
         };
         ensure_minimum_after_replacements(&volume, replica)?;
         let kept = keep_for_minimum(&mut row);
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         for node in kept {
             let message = format!(
                 "The replica of volume {} on node {node} is not removed, because too few others remain.",

@@ -20,9 +20,6 @@ impl Apply<'_> {
         ready: &[(VolumeId, ReplicaId)],
         deleted: &[(VolumeId, ReplicaId)],
     ) -> ApplyResult {
-        if self.dry_run {
-            return Ok(Outcome::Unchanged);
-        }
         let mut changed = false;
         for (volume, replica) in ready {
             changed |= self.replica_ready(node, *volume, *replica).await?;

@@ -165,7 +165,7 @@ impl Apply<'_> {
     }
 
     /// Gives up what a node or a pool that is being deleted still holds of deleted volumes and of snapshots. Without
-    /// `force`, that may only be the default trash. Nothing is written in a dry run or before a rejection.
+    /// `force`, that may only be the default trash. Nothing is written before a rejection.
     pub(crate) async fn abandon_storage(
         &mut self,
         object: &Object,
@@ -185,9 +185,6 @@ impl Apply<'_> {
         }
         self.give_up_all(Part::StoredOn(node, pool), format!("{object} was deleted"))
             .await?;
-        if self.dry_run {
-            return Ok(());
-        }
         self.abandon_snapshot_replicas((node, pool)).await?;
         let tombstones = self.tombstones_on(node, pool).await?;
         self.abandon_tombstones(&tombstones).await

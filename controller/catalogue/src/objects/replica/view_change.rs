@@ -56,9 +56,6 @@ impl Apply<'_> {
         if matches!(change, Change::Remove { .. }) {
             row = Self::keep_replaced(&volume, row);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         if let Some(snapshot) = snapshot {
             self.record_snapshot_report(&volume, &snapshot, change).await?;
         }

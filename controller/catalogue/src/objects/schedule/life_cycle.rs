@@ -95,9 +95,6 @@ impl Apply<'_> {
             );
             return Err(wrong_state(name, state));
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.insert_schedule(id, name, spec).await?;
         Ok(Outcome::Created)
     }
@@ -145,9 +142,6 @@ impl Apply<'_> {
                 "is requesting the snapshots of a run; retry when they are taken",
             ));
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         // Past times of the new expression, and those of a pause, are neither due nor missed.
         let is_replanned = old.cron != spec.cron || old.time_zone != spec.time_zone || old.paused;
         let values = (
@@ -172,11 +166,9 @@ impl Apply<'_> {
         if !schedule.is_unconfirmed {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.run(CONFIRM_RETENTION, schedule.id).await?;
-            let message = format!("The retention of schedule {name} was confirmed.");
-            self.info("schedule-changed", &object(name), &message).await?;
-        }
+        self.run(CONFIRM_RETENTION, schedule.id).await?;
+        let message = format!("The retention of schedule {name} was confirmed.");
+        self.info("schedule-changed", &object(name), &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -254,9 +246,6 @@ impl Apply<'_> {
             return Err(object.not_found());
         };
         expect_revision(&object, expect, schedule.revision)?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.drop_queued_prunes(schedule.id, None).await?;
         for statement in [
             DISOWN_SNAPSHOTS,
@@ -327,9 +316,6 @@ impl Apply<'_> {
         expired: &[SnapshotId],
     ) -> ApplyResult {
         self.runnable_schedule(id).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         if query(END_PRUNE, (after, id)).execute(self.conn).await? == 0 {
             return Ok(Outcome::Unchanged);
         }

@@ -67,9 +67,6 @@ impl Apply<'_> {
         if schedule.cursor.is_some() {
             return Err(wrong_state(name, "has not finished its previous run"));
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(START_SCHEDULE_RUN, (Json(run), id)).await?;
         let object = object(name);
         if run.missed_since.is_some() {
@@ -96,14 +93,11 @@ impl Apply<'_> {
         if schedule.rewinds != args.expect || schedule::is_running(self.conn, &schedule).await? {
             return Err(wrong_state(name, "is at another point of its runs"));
         }
-        if !self.dry_run {
-            self.run(REWIND_SCHEDULE, (self.at, schedule.id)).await?;
-            self.run(REWIND_FAILURES, (args.now, schedule.id)).await?;
-            let message = format!(
-                "Schedule {name} had a time in the future, and is planned from now; check the clocks."
-            );
-            self.warn("schedule-rewound", &object(name), &message).await?;
-        }
+        self.run(REWIND_SCHEDULE, (self.at, schedule.id)).await?;
+        self.run(REWIND_FAILURES, (args.now, schedule.id)).await?;
+        let message =
+            format!("Schedule {name} had a time in the future, and is planned from now; check the clocks.");
+        self.warn("schedule-rewound", &object(name), &message).await?;
         Ok(Outcome::Changed)
     }
 
@@ -115,9 +109,6 @@ impl Apply<'_> {
         let Some(run) = schedule.run.as_ref().filter(is_next) else {
             return Err(wrong_state(&schedule.name, "is at another point of its runs"));
         };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let id = schedule.id;
         let mut group = Vec::new();
         for (volume, snapshot) in &batch.volumes {

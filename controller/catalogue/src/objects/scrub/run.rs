@@ -68,9 +68,6 @@ impl Apply<'_> {
         {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         if running.is_some_and(|running| {
             (prefer.is_none() || running.prefer == prefer) && (running.accept || !accept)
         }) {
@@ -135,9 +132,6 @@ impl Apply<'_> {
         let Some(scrub) = running.filter(|scrub| run.is_none_or(|run| scrub.run == run)) else {
             return Ok(snapshots);
         };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let (phase, severity, status) = if overdue {
             (ScrubPhase::Overdue, Severity::Warning, "timed out")
         } else {
@@ -161,11 +155,9 @@ impl Apply<'_> {
         {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.change_damage(&volume, |damage| damage.inherited_from = None)
-                .await?;
-            self.run(CLOSE_FINDINGS, volume.row.volume).await?;
-        }
+        self.change_damage(&volume, |damage| damage.inherited_from = None)
+            .await?;
+        self.run(CLOSE_FINDINGS, volume.row.volume).await?;
         Ok(Outcome::Changed)
     }
 

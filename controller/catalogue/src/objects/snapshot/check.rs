@@ -128,10 +128,8 @@ impl Apply<'_> {
         {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.touch_checking_nodes(volume).await?;
-            self.run(CANCEL_SNAPSHOT_CHECKS, volume.row.volume).await?;
-        }
+        self.touch_checking_nodes(volume).await?;
+        self.run(CANCEL_SNAPSHOT_CHECKS, volume.row.volume).await?;
         Ok(Outcome::Changed)
     }
 
@@ -173,9 +171,6 @@ impl Apply<'_> {
         let Some(copy) = copy.filter(|copy| is_current && copy.phase == SnapshotReplicaPhase::Ready) else {
             return Ok(Outcome::Unchanged);
         };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let (key, state) = ((args.snapshot, args.replica), &args.state);
         if *state == CheckState::default() {
             self.run(DELETE_SNAPSHOT_CHECK, key).await?;

@@ -65,9 +65,6 @@ impl Apply<'_> {
             );
             return Err(volume.object().wrong_state(state));
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.insert_snapshot(group, new, &volume).await?;
         self.run(SET_CLONE, (Json(into), new.id)).await?;
         let message = format!(
@@ -100,9 +97,6 @@ impl Apply<'_> {
         let Some(snapshot) = found.filter(|snapshot| snapshot.clone.is_some() && is_pending(snapshot)) else {
             return Ok(Outcome::Unchanged);
         };
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.set_snapshot(&snapshot, SnapshotPhase::Failed, reason)
             .await?;
         self.remove_snapshot_replicas(&snapshot).await?;

@@ -27,7 +27,7 @@ impl Apply<'_> {
                     return Err(object.exists("it was requested without a freeze"));
                 }
             }
-        } else if !self.dry_run {
+        } else {
             for snapshot in snapshot::snapshots(self.conn, SnapshotFilter::Group(group)).await? {
                 self.set_freeze(&snapshot, FreezePhase::Requested).await?;
             }
@@ -44,12 +44,10 @@ impl Apply<'_> {
                 .find(|(id, next)| *id == snapshot.id && follows(&snapshot, *next));
             if let Some((_, next)) = next {
                 outcome = Outcome::Changed;
-                if !self.dry_run {
-                    self.set_freeze(&snapshot, *next).await?;
-                }
+                self.set_freeze(&snapshot, *next).await?;
             }
         }
-        if outcome == Outcome::Changed && !self.dry_run {
+        if outcome == Outcome::Changed {
             self.complete_group(args.group).await?;
         }
         Ok(outcome)

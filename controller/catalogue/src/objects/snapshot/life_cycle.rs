@@ -100,9 +100,6 @@ impl Apply<'_> {
                 return Err(Object::new(Kind::Tenant, name).over_quota(reason + &trash));
             }
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         for (new, volume) in requested.iter().zip(&volumes) {
             self.insert_snapshot(group, new, volume).await?;
         }
@@ -161,9 +158,6 @@ impl Apply<'_> {
         if !is_waiting {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(COMMIT_SNAPSHOTS, (self.index, group)).await?;
         for snapshot in &all {
             self.touch_snapshot(snapshot).await?;
@@ -176,9 +170,7 @@ impl Apply<'_> {
         if !all.iter().any(Snapshot::is_being_taken) {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.fail_group(&all, reason).await?;
-        }
+        self.fail_group(&all, reason).await?;
         Ok(Outcome::Changed)
     }
 
@@ -339,9 +331,6 @@ impl Apply<'_> {
         self.ensure_snapshot_unused(&snapshot).await?;
         if let Some(by) = self.overwrite_use(&snapshot).await?.map(str::to_owned) {
             return Err(object.in_use(by));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         if snapshot.phase == SnapshotPhase::Creating || snapshot.phase == SnapshotPhase::Taken {
             let group = snapshot::snapshots(self.conn, SnapshotFilter::Group(snapshot.group)).await?;

@@ -135,14 +135,12 @@ impl Apply<'_> {
             args.keep_seconds,
         )
         .await?;
-        if !self.dry_run {
-            self.release_overwritten(id, Some(since)).await?;
-            // These describe the other content.
-            self.set_restore_state(id, None).await?;
-            self.run(DELETE_SCRUB, id).await?;
-            self.change_damage(&volume, |damage| *damage = Damage::default())
-                .await?;
-        }
+        self.release_overwritten(id, Some(since)).await?;
+        // These describe the other content.
+        self.set_restore_state(id, None).await?;
+        self.run(DELETE_SCRUB, id).await?;
+        self.change_damage(&volume, |damage| *damage = Damage::default())
+            .await?;
         Ok(Outcome::Changed)
     }
 }

@@ -42,9 +42,6 @@ impl Apply<'_> {
             let state = format!("cannot be rebuilt next to replica {replica} at this time");
             return Err(snapshot.object().wrong_state(state));
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.insert_snapshot_replica(id, &volume, replica).await?;
         Ok(Outcome::Changed)
     }
@@ -173,9 +170,6 @@ impl Apply<'_> {
             );
             return Err(snapshot.object().in_use(by));
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.set_snapshot_replica_phase(id, replica, SnapshotReplicaPhase::Deleting)
             .await?;
         self.touch(&snap_replica.node).await?;
@@ -206,9 +200,6 @@ impl Apply<'_> {
                 continue;
             }
             changed = true;
-            if self.dry_run {
-                continue;
-            }
             self.delete_snapshot_replica(*id, *replica, node).await?;
             self.end_removal(*id).await?;
         }
@@ -222,9 +213,6 @@ impl Apply<'_> {
                 continue;
             };
             changed = true;
-            if self.dry_run {
-                continue;
-            }
             self.set_snapshot_replica_phase(*id, *replica, SnapshotReplicaPhase::Ready)
                 .await?;
             self.touch(node).await?;
@@ -262,14 +250,12 @@ impl Apply<'_> {
             .snapshot_with_replica(node, id, replica, SnapshotReplicaPhase::Creating)
             .await?;
         if let Some(snapshot) = found.filter(|snapshot| snapshot.phase == SnapshotPhase::Taken) {
-            if !self.dry_run {
-                // Partial data may remain. Once that is deleted, the snapshot replica is rebuilt like any
-                // missing one.
-                self.set_snapshot_replica_phase(id, replica, SnapshotReplicaPhase::Deleting)
-                    .await?;
-                self.touch(node).await?;
-                self.complete_group(snapshot.group).await?;
-            }
+            // Partial data may remain. Once that is deleted, the snapshot replica is rebuilt like any
+            // missing one.
+            self.set_snapshot_replica_phase(id, replica, SnapshotReplicaPhase::Deleting)
+                .await?;
+            self.touch(node).await?;
+            self.complete_group(snapshot.group).await?;
             return Ok(true);
         }
         let found = self
@@ -278,9 +264,6 @@ impl Apply<'_> {
         let Some(snapshot) = found.filter(|snapshot| snapshot.phase == SnapshotPhase::Ready) else {
             return Ok(false);
         };
-        if self.dry_run {
-            return Ok(true);
-        }
         let mut others = snapshot.replicas.iter().filter(|(other, _)| **other != replica);
         if others.any(|(_, copy)| copy.phase == SnapshotReplicaPhase::Ready) {
             // A table or a truncated file may remain, and no rebuild replaces it if the volume leaves the node.

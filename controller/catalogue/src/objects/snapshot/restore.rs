@@ -82,9 +82,6 @@ impl Apply<'_> {
         self.check_quota(snapshot.tenant.as_deref(), (1, new.spec.size), &new.placements)
             .await?;
         let planned = self.plan_restore(restore, &snapshot, 0).await?;
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         let unformatted = self.snapshot_is_unformatted(snapshot.id).await?;
         self.insert_volume(new, unformatted).await?;
         if let Some(source) = volume::volume(self.conn, snapshot.volume).await? {
@@ -118,9 +115,6 @@ impl Apply<'_> {
         }
         let first: u32 = query(NEXT_REPLICA, id).value(self.conn).await?;
         let planned = self.plan_restore(restore, &snapshot, first).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let mut emptied = volume.row.clone();
         emptied.replicas.clear();
         self.store_row(&volume, emptied).await?;

@@ -138,9 +138,6 @@ impl Apply<'_> {
             let state = "has no replica on an online node in a pool that also holds a replica of the volume";
             return Err(snapshot.object().wrong_state(state));
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.replace_all(volume, rollback, snapshot, &planned).await?;
         self.pass_damage_to_volume(snapshot, rollback.volume, snapshot.loss())
             .await?;
@@ -268,9 +265,6 @@ impl Apply<'_> {
         replicas.retain(|replica, _| held.iter().any(|tombstone| tombstone.replica == *replica));
         if !replicas.values().any(|member| member.state == SyncState::InSync) {
             return Err(object.wrong_state("no longer has an in-sync replica from before the rollback"));
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         let delete = ForcedDelete {
             expect,

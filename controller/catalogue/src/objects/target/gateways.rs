@@ -43,8 +43,6 @@ impl Apply<'_> {
             (TargetStep::Move { to, reason }, Published) => {
                 return self.start_move(target, volume, to, reason).await;
             }
-            (TargetStep::Publish | TargetStep::Cancel { .. }, Creating) | (TargetStep::Remove, Deleting)
-                if self.dry_run => {}
             (TargetStep::Publish, Creating) => {
                 target.phase = Published;
                 self.store_target(&target).await?;
@@ -79,9 +77,6 @@ impl Apply<'_> {
             == Some(to)
         {
             return Ok(Outcome::Unchanged);
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         target.moving_to = Some(to.to_owned());
         self.store_target(&target).await?;
@@ -119,9 +114,6 @@ impl Apply<'_> {
         };
         volume.ensure_may(Intent::AttachGateway)?;
         let outcome = self.attach(volume, &attach).await?;
-        if self.dry_run {
-            return Ok(outcome);
-        }
         target.moving_to = None;
         self.store_target(&target).await?;
         if is_failover {

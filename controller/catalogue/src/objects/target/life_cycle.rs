@@ -68,9 +68,6 @@ impl Apply<'_> {
         volume.ensure_may(Intent::Export)?;
         ensure_secrets_agree(spec, None, &all)?;
         self.check_target_nodes(spec, &volume).await?;
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.store_target(&Target {
             spec: spec.clone(),
             phase: TargetPhase::Creating,
@@ -124,9 +121,6 @@ impl Apply<'_> {
         ensure_secrets_agree(spec, Some(&before), &all)?;
         let volume = self.require_volume(spec.volume).await?;
         self.check_target_nodes(spec, &volume).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         for mut target in all {
             let old = target.spec.clone();
             if old.name == spec.name {
@@ -181,9 +175,6 @@ impl Apply<'_> {
             if target.phase == TargetPhase::Deleting {
                 return Ok(Outcome::Unchanged);
             }
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         if args.force {
             self.remove_target(&args.name).await?;

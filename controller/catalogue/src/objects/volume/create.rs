@@ -64,9 +64,6 @@ impl Apply<'_> {
         for placement in &new.placements {
             self.check_new_replica(new.spec.size, placement).await?;
         }
-        if self.dry_run {
-            return Ok(Outcome::Created);
-        }
         self.insert_volume(new, true).await?;
         self.set_format(new.id, &new.format).await?;
         if new.checksums {

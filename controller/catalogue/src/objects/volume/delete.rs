@@ -40,9 +40,6 @@ impl Apply<'_> {
         let (volume, object) = self.volume_to_change(name, None).await?;
         ensure_deletable(&volume, expect, false, Some(force))?;
         let snapshots = self.ensure_no_live_snapshots(&volume).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.remove_failed_snapshots(&snapshots).await?;
         self.drop_secondaries(&volume).await?;
         self.end_restore(volume.row.volume, false).await?;
@@ -68,9 +65,6 @@ impl Apply<'_> {
         let snapshots = snapshot::snapshots(self.conn, SnapshotFilter::Volume(volume.row.volume)).await?;
         for snapshot in snapshots.iter().filter(|one| one.is_live()) {
             self.ensure_snapshot_unused(snapshot).await?;
-        }
-        if self.dry_run {
-            return Ok(());
         }
         self.set_restore_state(volume.row.volume, None).await?;
         for snapshot in &snapshots {
@@ -107,9 +101,6 @@ impl Apply<'_> {
         }
         ensure_deletable(&volume, expect, absent, None)?;
         let snapshots = self.ensure_no_live_snapshots(&volume).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.remove_failed_snapshots(&snapshots).await?;
         self.drop_secondaries(&volume).await?;
         if volume.row.owner.is_some() {
@@ -144,9 +135,6 @@ impl Apply<'_> {
         for snapshot in &snapshots {
             self.ensure_snapshot_unused(snapshot).await?;
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.set_restore_state(volume.row.volume, None).await?;
         for snapshot in &snapshots {
             self.delete_snapshot(snapshot.id, None).await?;
@@ -167,9 +155,6 @@ impl Apply<'_> {
             return self.delete_volume(name, expect, false).await;
         }
         ensure_deletable(&volume, expect, false, None)?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(DEFER_VOLUME_DELETION, (self.index, volume.row.volume))
             .await?;
         self.release_scheduled_snapshots(&volume).await?;

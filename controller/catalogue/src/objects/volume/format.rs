@@ -36,9 +36,6 @@ impl Apply<'_> {
         if let Some(state) = state.map(str::to_owned) {
             return Err(object.wrong_state(state));
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.set_wrapped_key(&volume, new).await?;
         for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
             self.touch(node).await?;

@@ -62,9 +62,6 @@ impl Apply<'_> {
         {
             return Err(object.in_use(format!("schedule {} is running; retry in a moment", running.name)));
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.store_name(&volume, &args.to).await?;
         self.stash_annotations(&volume, true).await?;
         self.unstash_annotations(args.volume, &args.to).await?;

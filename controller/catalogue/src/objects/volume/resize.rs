@@ -55,9 +55,6 @@ impl Apply<'_> {
         for pool in pools {
             self.check_placement(size - target, pool).await?;
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.set_grow_to(volume.row.volume, Some(size)).await?;
         self.touch_replica_nodes(&volume).await?;
         let message = format!(
@@ -86,9 +83,6 @@ impl Apply<'_> {
         }
         let row = decide(&volume.row, &Change::Grow { size })
             .map_err(|rejection| view_rejected(&volume, rejection))?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let remaining_target = volume.grow_to.filter(|requested| *requested > size);
         self.set_grow_to(id, remaining_target).await?;
         self.fail_snapshots_after_resize(id).await?;
@@ -111,9 +105,6 @@ impl Apply<'_> {
             return Ok(Outcome::Unchanged);
         }
         expect_revision(&object, expect, volume.row.revision)?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(NOTE_CANCELLED_SIZE, volume.row.volume).await?;
         self.set_grow_to(volume.row.volume, None).await?;
         self.touch_replica_nodes(&volume).await?;

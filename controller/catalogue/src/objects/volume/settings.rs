@@ -73,10 +73,8 @@ impl Apply<'_> {
         if !volume.unformatted {
             return Ok(Outcome::Unchanged);
         }
-        if !self.dry_run {
-            self.set_unformatted(id, false).await?;
-            self.touch(caller).await?;
-        }
+        self.set_unformatted(id, false).await?;
+        self.touch(caller).await?;
         Ok(Outcome::Changed)
     }
 
@@ -104,9 +102,6 @@ impl Apply<'_> {
         }
         stor_api::name::check_properties(&properties)
             .map_err(|error| object.wrong_state(format!("cannot have these properties: {error}")))?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.store_properties(volume.row.volume, &properties).await?;
         let message = format!("Properties of volume {name} were changed.");
         self.info("volume-changed", &object, &message).await?;
@@ -130,9 +125,6 @@ impl Apply<'_> {
         let was_copy = self.feature_version >= DEFAULT_TRASH && properties.remove(COPY_OF_PROPERTY).is_some();
         if spec == volume.spec && volume.pinned_class.is_none() && !was_copy {
             return Ok(Outcome::Unchanged);
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         if was_copy {
             self.store_properties(volume.row.volume, &properties).await?;
@@ -163,9 +155,6 @@ impl Apply<'_> {
         if volume.limits == limits {
             return Ok(Outcome::Unchanged);
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let values = (limits.requests, limits.bytes, self.index, volume.row.volume);
         self.run(SET_LIMITS, values).await?;
         if let Some(owner) = &volume.row.owner {
@@ -188,9 +177,6 @@ impl Apply<'_> {
         }
         if protected {
             volume.ensure_may(Intent::Protect)?;
-        }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
         }
         self.run(SET_PROTECTED, (protected, self.index, volume.row.volume))
             .await?;

@@ -170,9 +170,6 @@ impl Apply<'_> {
         }
         let hidden_name = volume.name_in_trash();
         self.require_free_name(&hidden_name).await?;
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         let mut trash = volume.trash.as_deref().cloned().unwrap_or_else(|| Trash {
             name: volume.name.clone(),
             deleted: self.at.clone(),
@@ -228,9 +225,6 @@ impl Apply<'_> {
             self.check_quota(volume.spec.tenant.as_deref(), (1, size), &[])
                 .await?;
         }
-        if self.dry_run {
-            return Ok(Outcome::Changed);
-        }
         self.run(SET_TRASH, (None::<&str>, self.index, id)).await?;
         self.set_expendable(&volume, 0).await?;
         self.store_name(&volume, name).await?;
@@ -266,9 +260,7 @@ impl Apply<'_> {
     }
 
     pub(crate) async fn age_trash(&mut self, seconds: u64) -> ApplyResult {
-        if !self.dry_run {
-            self.run(AGE_TRASH, seconds).await?;
-        }
+        self.run(AGE_TRASH, seconds).await?;
         Ok(Outcome::Changed)
     }
 

@@ -14,21 +14,22 @@ mod trash;
 use futures_util::future::BoxFuture;
 use stor_api::objects::{ConsequenceKind, Plan};
 use stor_catalogue::outcome::{Kind, Object};
-use stor_catalogue::{Action, Rehearsal, Rejected, Time, snapshot, volume};
+use stor_catalogue::protection::State;
+use stor_catalogue::{Action, Time, snapshot, volume};
 
 use super::Result;
 use crate::cluster::{Context, ReadView};
 pub(super) use io::fencing_message;
 pub(super) use reused_name::of_reused_name;
 
-/// Adds to `plan` what the commands of a change mean. The catalogue has accepted the first. Returns the rejection of a
-/// later one.
+/// Adds to `plan` what the commands of a change mean. `states` are those before and after them.
 pub(super) fn add<'a>(
     ctx: &'a Context,
     view: &'a mut ReadView,
     actions: &'a [Action],
+    states: &'a [State; 2],
     plan: &'a mut Plan,
-) -> BoxFuture<'a, Result<Option<Rejected>>> {
+) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let drafted = std::mem::take(&mut plan.consequences);
         for action in actions {
@@ -38,8 +39,7 @@ pub(super) fn add<'a>(
             access::add(view, action, plan).await?;
             trash::add(view, action, plan).await?;
         }
-        let Rehearsal { states, rejection } = ctx.rehearse(actions.to_vec()).await?;
-        for found in protection::compare(ctx, view, actions, &states)
+        for found in protection::compare(ctx, view, actions, states)
             .await?
             .into_iter()
             .chain(drafted)
@@ -48,7 +48,7 @@ pub(super) fn add<'a>(
                 plan.consequences.push(found);
             }
         }
-        Ok(rejection.and_then(|(position, rejected)| (position > 0).then_some(rejected)))
+        Ok(())
     })
 }
 

@@ -79,10 +79,7 @@ impl Site {
     pub(super) async fn read(&mut self, n: u128) -> Option<u64> {
         let epoch = self.c.volume(&format!("v{n}")).await.row.view.epoch.0;
         let attach = Action::Attach(attach(n, "k1", epoch));
-        stor_catalogue::check(&mut self.c.conn, &attach, None)
-            .await
-            .unwrap()
-            .ok()?;
+        self.c.try_out(attach).await.ok()?;
         Some(self.content[&id(n).0])
     }
 
@@ -241,10 +238,7 @@ impl Site {
             let action = Action::AdvanceMirrors(step);
             self.c.run(action.clone()).await.unwrap();
             // A deposed leader repeats the command.
-            stor_catalogue::check(&mut self.c.conn, &action, None)
-                .await
-                .unwrap()
-                .unwrap_err();
+            self.c.try_out(action).await.unwrap_err();
         }
     }
 

@@ -82,7 +82,9 @@ pub fn switch<'a>(
                     plan.consequences
                         .push(ConsequenceKind::InterruptsIo.because(message));
                 }
-                consequences::add(ctx, &mut ctx.read_view().await?, &actions, &mut plan).await?;
+                let mut view = ctx.read_view().await?;
+                let states = view.rehearse(&actions).await?.states;
+                consequences::add(ctx, &mut view, &actions, &states, &mut plan).await?;
                 return Ok(Switched::Planned(plan));
             }
             for action in together(ctx, actions).await? {
