@@ -9,8 +9,8 @@
 //! satellite verifies again. A chunk that was lost with a write cache therefore fails the import.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use stor_api::transfer::{BLOCK_BYTES, ContentChecksum, MAX_CHUNK_BYTES};
 use stor_backup::Sink as _;
@@ -21,6 +21,7 @@ use stor_satellite_storage::pool::backing::Key;
 use stor_satellite_storage::pool::store::ReplicaStore;
 
 use crate::desired::{DesiredReplica, ImportPhase};
+use crate::job::{Job, Signals};
 use crate::unfinished_replica::{UnfinishedData, UnfinishedReplica};
 
 /// Length of the range that is searched for data in one step.
@@ -31,17 +32,15 @@ const STRIDE: u64 = 256 << 20;
 pub(crate) struct Target {
     replica: UnfinishedReplica,
     data: Mutex<Option<UnfinishedData>>,
-    /// The end of the highest write, and later the offset that the verification has reached.
-    progress: AtomicU64,
-    is_cancelled: AtomicBool,
-    outcome: OnceLock<Result<(), String>>,
+    /// The end of the highest write.
+    written: AtomicU64,
 }
 
 #[derive(Debug)]
 struct Import {
     target: Arc<Target>,
-    /// The verification has started.
-    is_sealed: bool,
+    verification: Option<Job>,
+    is_cancelled: bool,
     /// The end of the verification has been announced.
     is_reported: bool,
 }
@@ -51,8 +50,8 @@ impl Import {
         Arc::strong_count(&self.target) == 1
     }
 
-    fn is_cancelled(&self) -> bool {
-        self.target.is_cancelled.load(Ordering::Relaxed)
+    fn outcome(&self) -> Option<&Result<(), String>> {
+        self.verification.as_ref()?.outcome()
     }
 }
 
@@ -73,8 +72,13 @@ impl Imports {
                 let store = stores.get(&wanted.pool);
                 wanted.import.is_some() && store.is_none_or(|store| *store == import.target.replica.store)
             });
-            import.target.is_cancelled.fetch_or(!is_wanted, Ordering::Relaxed);
-            !(import.is_cancelled() && import.is_idle())
+            import.is_cancelled |= !is_wanted;
+            import
+                .verification
+                .iter()
+                .filter(|_| !is_wanted)
+                .for_each(Job::stop);
+            !(import.is_cancelled && import.is_idle())
         });
         let mut has_ended = self.0.len() < before;
         for (key, wanted) in replicas {
@@ -83,17 +87,20 @@ impl Imports {
             };
             let import = self.0.entry(*key).or_insert_with(|| Import {
                 target: Arc::new(Target::new(UnfinishedReplica::new(store.clone(), *key, wanted))),
-                is_sealed: false,
+                verification: None,
+                is_cancelled: false,
                 is_reported: false,
             });
             if let ImportPhase::Sent { checksum } = phase
-                && !import.is_sealed
+                && import.verification.is_none()
                 && import.is_idle()
             {
-                import.is_sealed = true;
-                import.target.start_verification(checksum.clone());
+                let (target, checksum) = (Arc::clone(&import.target), checksum.clone());
+                import.verification = Some(Job::start("import", move |signals| {
+                    target.verify(&checksum, signals)
+                }));
             }
-            if import.target.outcome.get().is_some() {
+            if import.outcome().is_some() {
                 has_ended |= !std::mem::replace(&mut import.is_reported, true);
             }
         }
@@ -102,17 +109,17 @@ impl Imports {
 
     /// The target for one write, if the replica accepts data.
     pub(crate) fn writable(&self, key: Key) -> Option<Arc<Target>> {
-        let import = self.active(key).filter(|import| !import.is_sealed)?;
+        let import = self.active(key).filter(|import| import.verification.is_none())?;
         Some(Arc::clone(&import.target))
     }
 
     fn active(&self, key: Key) -> Option<&Import> {
-        self.0.get(&key).filter(|import| !import.is_cancelled())
+        self.0.get(&key).filter(|import| !import.is_cancelled)
     }
 
     /// The result of a replica's verification. After a success its data is durable and closed.
     pub(crate) fn outcome(&self, key: Key) -> Option<&Result<(), String>> {
-        self.active(key)?.target.outcome.get()
+        self.active(key)?.outcome()
     }
 
     /// Whether an import may still use a replica, which must not be deleted during that time.
@@ -122,8 +129,14 @@ impl Imports {
 
     /// The offset that the writes or the verification have reached, and the replica's size.
     pub(crate) fn progress_of(&self, key: Key) -> Option<(u64, u64)> {
-        let target = &self.active(key)?.target;
-        Some((target.progress.load(Ordering::Relaxed), target.replica.size))
+        let Import {
+            target, verification, ..
+        } = self.active(key)?;
+        let written = target.written.load(Ordering::Relaxed);
+        Some((
+            verification.as_ref().map_or(written, Job::progress),
+            target.replica.size,
+        ))
     }
 }
 
@@ -132,9 +145,7 @@ impl Target {
         Self {
             replica,
             data: Mutex::default(),
-            progress: AtomicU64::default(),
-            is_cancelled: AtomicBool::default(),
-            outcome: OnceLock::new(),
+            written: AtomicU64::default(),
         }
     }
 
@@ -157,25 +168,11 @@ impl Target {
         let data = data.as_ref().ok_or("the replica is already complete")?;
         data.write_at(offset, chunk)
             .map_err(|error| format!("cannot write the replica: {error}"))?;
-        self.progress.fetch_max(end, Ordering::Relaxed);
+        self.written.fetch_max(end, Ordering::Relaxed);
         Ok(())
     }
 
-    fn start_verification(self: &Arc<Self>, checksum: String) {
-        self.progress.store(0, Ordering::Relaxed);
-        let target = Arc::clone(self);
-        let started = std::thread::Builder::new()
-            .name("import".to_owned())
-            .spawn(move || {
-                target.outcome.get_or_init(|| target.verify(&checksum));
-            });
-        if let Err(error) = started {
-            self.outcome
-                .get_or_init(|| Err(format!("cannot start a thread: {error}")));
-        }
-    }
-
-    fn verify(&self, expected: &str) -> Result<(), String> {
+    fn verify(&self, expected: &str, signals: &Signals) -> Result<(), String> {
         // A complete replica was verified before the satellite restarted.
         let Some(data) = self.open()?.take() else {
             return Ok(());
@@ -193,7 +190,7 @@ impl Target {
                 next = next.max(extent.offset - extent.offset % BLOCK_BYTES as u64);
                 let end = extent.end().next_multiple_of(BLOCK_BYTES as u64).min(size);
                 while next < end {
-                    if self.is_cancelled.load(Ordering::Relaxed) {
+                    if signals.is_stopped() {
                         return Err("the import was cancelled".to_owned());
                     }
                     let window = ByteRange::new(next, (end - next).min(MAX_CHUNK_BYTES as u64));
@@ -202,11 +199,11 @@ impl Target {
                     read.map_err(|error| format!("cannot read the replica: {error}"))?;
                     checksum.update(next, &buf);
                     next = window.end();
-                    self.progress.store(next, Ordering::Relaxed);
+                    signals.advance(next);
                 }
             }
             next = stride.end();
-            self.progress.store(next, Ordering::Relaxed);
+            signals.advance(next);
         }
         if checksum.to_hex() == expected {
             return data.seal();
@@ -265,7 +262,7 @@ mod tests {
         fn verify(&self, imports: &mut Imports) -> Result<(), String> {
             self.reconcile(imports, Some(sent()));
             assert!(imports.writable(KEY).is_none());
-            imports.0[&KEY].target.outcome.wait().clone()
+            stor_test_support::wait::wait_for("the verification", || imports.outcome(KEY).cloned())
         }
     }
 
@@ -280,7 +277,7 @@ mod tests {
     fn verification_and_deletion_wait_for_a_running_write() {
         let (node, mut imports, target) = Node::receiving();
         node.reconcile(&mut imports, Some(sent()));
-        assert!(!imports.0[&KEY].is_sealed);
+        assert!(imports.0[&KEY].verification.is_none());
         target.write(OFFSET, &CHUNK).unwrap();
         assert!(target.write(OFFSET + 4096, &CHUNK).is_err());
         drop(target);

@@ -12,6 +12,7 @@ pub mod desired;
 pub mod freeze;
 pub mod gateway;
 mod import;
+mod job;
 mod mutations;
 pub mod rebuild;
 mod snapshot_checks;

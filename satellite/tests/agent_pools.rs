@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_satellite_storage::pool::backing::Backing as _;
 use stor_satellite_storage::pool::disk::lsblk;
 use stor_satellite_storage::pool::file::Pool;
 use stor_satellite_storage::pool::file::replica_files::{ReplicaFiles, finish_deletions, has_volumes};
@@ -77,11 +78,11 @@ impl Drop for Mounted {
 fn valid_directory_becomes_a_pool_with_a_stable_identity() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let (id, cache) = {
-        let pool = open(directory.path()).unwrap();
+        let mut pool = open(directory.path()).unwrap();
         let usage = pool.usage().unwrap();
         assert!(usage.capacity >= usage.free && usage.free > 0, "{usage:?}");
         assert!(pool.obstacle(usage).is_none());
-        (pool.id(), pool.write_cache_id("boot"))
+        (pool.id(), pool.write_cache("boot", None).0)
     };
     let marker = marker::read(directory.path()).unwrap().unwrap();
     assert_eq!(
@@ -102,11 +103,11 @@ fn valid_directory_becomes_a_pool_with_a_stable_identity() {
     )
     .unwrap();
     assert_eq!(
-        reopened.write_cache_id("boot"),
+        reopened.write_cache("boot", None).0,
         cache,
         "a satellite restart must not change the write cache ID"
     );
-    assert_ne!(reopened.write_cache_id("another boot"), cache);
+    assert_ne!(reopened.write_cache("another boot", None).0, cache);
 }
 
 #[test]
@@ -210,7 +211,7 @@ fn empty_mount_point_is_not_mistaken_for_a_new_pool() {
 #[test]
 fn replaced_or_deleted_marker_of_open_pool_is_detected() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
-    let pool = open(directory.path()).unwrap();
+    let mut pool = open(directory.path()).unwrap();
     let usage = pool.usage().unwrap();
     marker::write(directory.path(), &Marker::new("s1", "sp01")).unwrap();
     std::assert_matches!(pool.obstacle(usage), Some(PoolError::IdMismatch { .. }));
@@ -280,7 +281,7 @@ fn full_existing_pool_opens_and_reports_it() {
     let id = open(directory.path()).unwrap().id();
     let filled = fs::File::create(directory.path().join("filler")).unwrap();
     rustix::fs::fallocate(&filled, rustix::fs::FallocateFlags::empty(), 0, 60 << 20).unwrap();
-    let pool = Pool::open(
+    let mut pool = Pool::open(
         &spec(directory.path()),
         &OpenContext {
             known_id: Some(id),
@@ -288,7 +289,8 @@ fn full_existing_pool_opens_and_reports_it() {
         },
     )
     .unwrap();
-    let obstacle = pool.obstacle(pool.usage().unwrap());
+    let usage = pool.usage().unwrap();
+    let obstacle = pool.obstacle(usage);
     assert!(matches!(obstacle, Some(PoolError::Full { .. })), "{obstacle:?}");
 }
 
@@ -308,8 +310,9 @@ fn read_only_file_system_rejects_new_pool_and_flags_existing() {
     marker::write(directory.path(), &Marker::new("s1", "sp01")).unwrap();
     drop(open(directory.path()).unwrap());
     read_only();
-    let pool = open(directory.path()).unwrap();
-    let obstacle = pool.obstacle(pool.usage().unwrap());
+    let mut pool = open(directory.path()).unwrap();
+    let usage = pool.usage().unwrap();
+    let obstacle = pool.obstacle(usage);
     assert!(
         matches!(obstacle, Some(PoolError::ReadOnly { .. })),
         "{obstacle:?}"
@@ -433,10 +436,10 @@ fn pool_is_released_only_when_it_is_empty() {
     let directory = TempDir::new_in(ON_DISK).unwrap();
     let (one, _) = files(directory.path(), 1);
     fill(&one);
-    assert!(!open(directory.path()).unwrap().release().unwrap());
+    assert!(!Box::new(open(directory.path()).unwrap()).release().unwrap());
     assert!(directory.path().join(MARKER).exists());
     one.delete().unwrap();
-    assert!(open(directory.path()).unwrap().release().unwrap());
+    assert!(Box::new(open(directory.path()).unwrap()).release().unwrap());
     assert!(!directory.path().join(MARKER).exists());
 }
 

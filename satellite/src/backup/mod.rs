@@ -123,7 +123,7 @@ impl BackupJobs {
         }
         for job in old.into_values() {
             if let State::Running(worker) = job.state {
-                worker.stop();
+                worker.job.stop();
                 self.stopping.push((worker, job.replica));
             }
         }
@@ -135,7 +135,7 @@ impl BackupJobs {
     /// Returns whether a job has changed its state.
     pub(crate) fn reconcile(&mut self, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>) -> bool {
         let stopping = self.stopping.len();
-        self.stopping.retain(|(worker, _)| !worker.has_exited());
+        self.stopping.retain(|(worker, _)| worker.job.is_running());
         let mut changed = self.stopping.len() < stopping;
         let mut overwritten = self.overwritten_volumes();
         for job in self.jobs.values_mut() {
@@ -152,7 +152,7 @@ impl BackupJobs {
                 };
                 let replica = job.replica.take();
                 if let State::Running(worker) = std::mem::replace(&mut job.state, waiting) {
-                    worker.stop();
+                    worker.job.stop();
                     self.stopping.push((worker, replica));
                 }
             }
@@ -183,12 +183,7 @@ impl BackupJobs {
                             overwritten.extend(work.volume());
                             let throttle =
                                 Arc::clone(self.throttles.entry(job.assignment.remote.clone()).or_default());
-                            match Worker::start(&job.assignment, work, throttle) {
-                                Ok(worker) => State::Running(worker),
-                                Err(error) => State::Ended(Err(JobError::local(format!(
-                                    "cannot start a thread: {error}"
-                                )))),
-                            }
+                            State::Running(Worker::start(&job.assignment, work, throttle))
                         }
                         Err(missing) if superseded.is_some() || since.elapsed() >= STALL_TIMEOUT => {
                             State::Ended(Err(superseded.unwrap_or_else(|| JobError::local(missing))))
@@ -201,7 +196,7 @@ impl BackupJobs {
                 }
             };
             if let State::Running(worker) = std::mem::replace(&mut job.state, next) {
-                worker.stop();
+                worker.job.stop();
                 // After a stall, blocked I/O can outlast the job.
                 self.stopping.push((worker, job.replica));
             }

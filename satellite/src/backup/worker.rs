@@ -4,11 +4,9 @@
 //! A job retries while the remote is unavailable. It fails when it has made no progress for [`STALL_TIMEOUT`],
 //! whatever the cause.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use stor_backup::job::{Assignment, Deletion, Findings, Overwrite, Summary};
@@ -16,12 +14,12 @@ use stor_backup::{Description, ErrorKind, Patience, Progress, Record, Repository
 use stor_host::lock;
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_satellite_storage::pool::backing::Key;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::engine_target::EngineTarget;
 use super::snapshot_source::{SnapshotLocation, SnapshotSource};
+use crate::job::{Job, Signals};
 use crate::unfinished_replica::UnfinishedReplica;
 
 /// A job fails after this time without progress.
@@ -68,6 +66,12 @@ impl JobError {
             found_damage: false,
             findings: Findings::default(),
         }
+    }
+}
+
+impl From<String> for JobError {
+    fn from(message: String) -> Self {
+        Self::local(message)
     }
 }
 
@@ -138,7 +142,8 @@ struct Shared {
     last_failure: Option<(String, u64)>,
     /// Whether the current attempt has made no progress for [`EXPLAIN_AFTER`].
     is_stalled: bool,
-    outcome: Option<Outcome>,
+    /// Known before the blocking I/O has ended, which a stall can prevent.
+    failure: Option<JobError>,
 }
 
 impl Shared {
@@ -152,80 +157,64 @@ impl Shared {
 /// The handle of a job's thread.
 #[derive(Debug)]
 pub(super) struct Worker {
-    job: Arc<Job>,
-    thread: JoinHandle<()>,
+    attempts: Arc<Attempts>,
+    pub(super) job: Job<Box<Summary>, JobError>,
 }
 
 #[derive(Debug)]
-struct Job {
+struct Attempts {
     id: Uuid,
     work: Work,
     throttle: Arc<Throttle>,
-    stop: Notify,
     shared: Mutex<Shared>,
 }
 
 impl Worker {
-    pub(super) fn start(assignment: &Assignment, work: Work, throttle: Arc<Throttle>) -> io::Result<Self> {
-        let job = Arc::new(Job {
+    pub(super) fn start(assignment: &Assignment, work: Work, throttle: Arc<Throttle>) -> Self {
+        let attempts = Arc::new(Attempts {
             id: assignment.id,
             work,
             throttle,
-            stop: Notify::new(),
             shared: Mutex::new(Shared {
                 settings: assignment.settings.clone(),
                 ..Shared::default()
             }),
         });
-        let own = Arc::clone(&job);
-        let thread = std::thread::Builder::new()
-            .name("backup".to_owned())
-            .spawn(move || own.run())?;
-        Ok(Self { job, thread })
+        let own = Arc::clone(&attempts);
+        let job = Job::start("backup", move |signals| own.run(signals));
+        Self { attempts, job }
     }
 
     /// Sets the credentials for the next attempt.
     pub(super) fn set_settings(&self, settings: &Settings) {
-        self.job.shared().settings.clone_from(settings);
+        self.attempts.shared().settings.clone_from(settings);
     }
 
     pub(super) fn work(&self) -> &Work {
-        &self.job.work
-    }
-
-    pub(super) fn stop(&self) {
-        self.job.stop.notify_one();
-    }
-
-    /// Whether the thread and all of its disk I/O have ended.
-    pub(super) fn has_exited(&self) -> bool {
-        self.thread.is_finished()
+        &self.attempts.work
     }
 
     /// How the job ended. Success is reported only after the last write.
     pub(super) fn outcome(&self) -> Option<Outcome> {
-        let has_exited = self.has_exited();
-        match self.job.shared().outcome.clone() {
-            None if has_exited => Some(Err(JobError::local("the job's thread ended unexpectedly"))),
-            outcome => outcome.filter(|outcome| outcome.is_err() || has_exited),
-        }
+        let failure = || self.attempts.shared().failure.clone().map(Err);
+        self.job.outcome().cloned().or_else(failure)
     }
 
     /// Done and total bytes.
     pub(super) fn progress(&self) -> (u64, u64) {
-        let shared = self.job.shared();
+        let shared = self.attempts.shared();
         (shared.progress.done_bytes(), shared.progress.total_bytes())
     }
 
     /// What the current attempt has read and uploaded, and what all attempts have downloaded.
     pub(super) fn summary(&self) -> Summary {
-        let shared = self.job.shared();
+        let shared = self.attempts.shared();
         shared.total(Summary::so_far(&shared.progress))
     }
 
     /// Why the job is waiting or retrying; empty once it has come further than before.
     pub(super) fn last_error(&self) -> String {
-        let shared = self.job.shared();
+        let shared = self.attempts.shared();
         if shared.is_stalled {
             return "waiting for the remote or the pool, which does not respond".to_owned();
         }
@@ -237,12 +226,12 @@ impl Worker {
     }
 }
 
-impl Job {
+impl Attempts {
     fn shared(&self) -> MutexGuard<'_, Shared> {
         lock(&self.shared)
     }
 
-    fn run(self: Arc<Self>) {
+    fn run(self: Arc<Self>, signals: &Signals) -> Outcome {
         // On Linux this applies to the calling thread and to the threads that it starts.
         if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
             tracing::debug!(%error, "cannot lower the priority of a backup job");
@@ -254,7 +243,7 @@ impl Job {
         let outcome = match &runtime {
             Ok(runtime) => runtime.block_on(Box::pin(async {
                 tokio::select! {
-                    () = self.stop.notified() => Err(JobError::local("the job was stopped")),
+                    () = signals.stopped() => Err(JobError::local("the job was stopped")),
                     outcome = self.run_with_retries() => outcome,
                 }
             })),
@@ -268,10 +257,11 @@ impl Job {
         }
         let mut shared = self.shared();
         shared.progress.cancel();
-        shared.outcome = Some(outcome);
+        shared.failure = outcome.as_ref().err().cloned();
         drop(shared);
         // This waits for the blocking I/O of all attempts.
         drop(runtime);
+        outcome
     }
 
     async fn run_with_retries(self: &Arc<Self>) -> Outcome {

@@ -17,11 +17,10 @@ mod target;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stor_host::lock;
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::SnapshotRebuild;
 use stor_satellite_network::peer_tls::Peers;
@@ -29,21 +28,17 @@ use stor_satellite_server::rebuild_source::MAX_REQUEST_BYTES;
 use stor_satellite_storage::pool::snapshots::{SnapshotAction, SnapshotReplicaKey};
 use stor_satellite_storage::pool::staged::Base;
 use stor_satellite_storage::pool::store::ReplicaStore;
-use tokio::time::Instant;
 
 use crate::desired::Desired;
 use crate::desired::by_volume::snapshot_keys;
-use crate::desired::snapshots::RebuildSpec;
+use crate::job::{Job, Retry, Signals};
 use crate::snapshot_reader::{Others, SnapshotReader};
 use delta::Delta;
 use sources::Sources;
 use target::RebuildTarget;
 
-/// Delay before the first retry of a failed rebuild. It doubles with each failure, so that a rebuild that
-/// keeps failing does not starve the others.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Upper limit of the retry delay, because the cause of the failure may be temporary.
-const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
+/// The delay before the first retry of a failed rebuild, and the limit up to which it doubles.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_mins(1));
 
 /// The reported progress of one rebuild.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,48 +51,30 @@ pub enum Stage {
     Done,
 }
 
-#[derive(Debug, Default)]
-struct Shared {
-    stop: AtomicBool,
-    compared: AtomicU64,
-    /// A flush failed, so the next attempt must not reuse the partial data.
-    tainted: AtomicBool,
-    outcome: Mutex<Option<Result<u64, String>>>,
-}
-
 #[derive(Debug)]
 enum State {
+    /// The job returns the number of bytes that differed from the source.
     Running {
         pool: String,
-        shared: Arc<Shared>,
+        job: Job<u64>,
         others: Others,
-        /// The retry delay to apply if this attempt fails.
-        retry_delay: Duration,
     },
-    Failed {
-        reason: String,
-        retry_at: Instant,
-        retry_delay: Duration,
-        tainted: bool,
-    },
+    Failed(String),
     Done,
 }
 
-impl State {
-    fn failed(reason: String, retry_delay: Duration, tainted: bool) -> Self {
-        Self::Failed {
-            reason,
-            retry_at: Instant::now() + retry_delay,
-            retry_delay,
-            tainted,
-        }
-    }
+#[derive(Debug)]
+struct Rebuild {
+    state: State,
+    retry: Retry,
+    /// A flush failed, so the next attempt must not reuse the partial data.
+    is_tainted: Arc<AtomicBool>,
 }
 
 /// Schedules and tracks the snapshot rebuilds of this node.
 #[derive(Debug, Default)]
 pub struct SnapshotRebuilder {
-    rebuilds: BTreeMap<SnapshotReplicaKey, State>,
+    rebuilds: BTreeMap<SnapshotReplicaKey, Rebuild>,
     peers: Peers,
 }
 
@@ -114,139 +91,104 @@ impl SnapshotRebuilder {
     pub fn reconcile(&mut self, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>) -> bool {
         let mut changed = self.collect_finished();
         let spec_of = |key: &SnapshotReplicaKey| desired.snapshot_replicas.get(key)?.rebuild.as_ref();
-        self.rebuilds.retain(|key, state| match state {
-            State::Running { shared, others, .. } => {
-                match spec_of(key) {
-                    Some(spec) => others.renew(spec),
-                    None => shared.stop.store(true, Ordering::Relaxed),
-                }
-                true
-            }
-            State::Failed { .. } | State::Done => spec_of(key).is_some(),
+        self.rebuilds.retain(|key, rebuild| {
+            let State::Running { job, others, .. } = &rebuild.state else {
+                return spec_of(key).is_some();
+            };
+            spec_of(key).map_or_else(|| job.stop(), |spec| others.renew(spec));
+            true
         });
         for (pool, store) in stores {
-            let busy = |state: &State| matches!(state, State::Running { pool: running_pool, .. } if running_pool == pool);
-            if self.rebuilds.values().any(busy) {
+            let is_busy =
+                |one: &Rebuild| matches!(&one.state, State::Running { pool: own, .. } if own == pool);
+            if self.rebuilds.values().any(is_busy) {
                 continue;
             }
-            let now = Instant::now();
-            let due = |key: &SnapshotReplicaKey| match self.rebuilds.get(key) {
-                None => true,
-                Some(State::Failed { retry_at: again, .. }) => *again <= now,
-                Some(State::Running { .. } | State::Done) => false,
+            let retry_of = |key: &SnapshotReplicaKey| self.rebuilds.get(key).map_or_default(|one| one.retry);
+            let is_due = |key: &SnapshotReplicaKey| {
+                matches!(self.stage(key), Stage::Waiting(_)) && retry_of(key).is_due()
             };
             let next = desired
                 .snapshot_replicas
                 .iter()
-                .filter(|(key, replica)| replica.pool == *pool && due(key))
+                .filter(|(_, replica)| replica.pool == *pool)
                 .filter_map(|(key, replica)| Some((*key, replica.rebuild.as_ref()?, replica.checksums)))
+                .filter(|(key, ..)| is_due(key))
                 // Snapshot IDs contain their creation time, so the oldest sorts first. The order only saves work.
-                .min_by_key(|(key, ..)| (self.next_retry_delay(key), Reverse(key.1), key.0));
-            if let Some((key, spec, checksums)) = next {
-                let tainted = matches!(self.rebuilds.get(&key), Some(State::Failed { tainted: true, .. }));
-                let target = RebuildTarget::new(
-                    store,
-                    key,
-                    spec.size,
-                    bases(desired, pool, key, |key| {
-                        matches!(self.rebuilds.get(key), Some(State::Done))
-                    }),
-                    tainted,
-                    checksums,
-                );
-                self.start(key, pool, target, spec);
-                changed = true;
-            }
+                .min_by_key(|(key, ..)| (retry_of(key).delay, Reverse(key.1), key.0));
+            let Some((key, spec, checksums)) = next else {
+                continue;
+            };
+            let is_tainted = self
+                .rebuilds
+                .get(&key)
+                .map_or_default(|one| Arc::clone(&one.is_tainted));
+            let bases = bases(desired, pool, key, |key| self.stage(key) == Stage::Done);
+            let (size, taint) = (spec.size, Arc::clone(&is_tainted));
+            let mut target =
+                RebuildTarget::new(store, key, size, bases, taint.load(Ordering::Relaxed), checksums);
+            let others = Others::new(&self.peers, Some(spec));
+            let source = Sources::new(SnapshotReader::new(key, None, others.clone(), checksums));
+            let job = Job::start("recopy", move |signals| {
+                let outcome = run(source, &mut target, size, signals);
+                taint.store(target.is_tainted(), Ordering::Relaxed);
+                outcome
+            });
+            let (pool, retry) = (pool.clone(), retry_of(&key));
+            let state = State::Running { pool, job, others };
+            self.rebuilds.insert(
+                key,
+                Rebuild {
+                    state,
+                    retry,
+                    is_tainted,
+                },
+            );
+            changed = true;
         }
         changed
-    }
-
-    fn start(&mut self, key: SnapshotReplicaKey, pool: &str, mut target: RebuildTarget, spec: &RebuildSpec) {
-        let shared = Arc::new(Shared::default());
-        let (thread_shared, size, tainted) = (Arc::clone(&shared), spec.size, target.is_tainted());
-        let others = Others::new(&self.peers, Some(spec));
-        let source = Sources::new(SnapshotReader::new(key, None, others.clone(), target.checksums));
-        let spawned = std::thread::Builder::new()
-            .name("recopy".to_owned())
-            .spawn(move || {
-                let outcome = run(source, &mut target, size, &thread_shared);
-                thread_shared
-                    .tainted
-                    .store(target.is_tainted(), Ordering::Relaxed);
-                drop(target);
-                *lock(&thread_shared.outcome) = Some(outcome);
-            });
-        let retry_delay = self.next_retry_delay(&key);
-        let state = match spawned {
-            Ok(_) => State::Running {
-                pool: pool.to_owned(),
-                shared,
-                others,
-                retry_delay,
-            },
-            Err(error) => State::failed(
-                format!("cannot start the rebuild thread: {error}"),
-                retry_delay,
-                tainted,
-            ),
-        };
-        self.rebuilds.insert(key, state);
     }
 
     fn collect_finished(&mut self) -> bool {
         let mut changed = false;
-        for ((volume, snapshot, replica), state) in &mut self.rebuilds {
-            let State::Running {
-                shared, retry_delay, ..
-            } = state
-            else {
+        for ((volume, snapshot, replica), rebuild) in &mut self.rebuilds {
+            let State::Running { job, .. } = &rebuild.state else {
                 continue;
             };
-            let finished = lock(&shared.outcome).take();
-            let Some(outcome) = finished else { continue };
-            changed = true;
-            *state = match outcome {
-                Ok(bytes) => {
+            rebuild.state = match job.outcome() {
+                None => continue,
+                Some(Ok(bytes)) => {
                     tracing::info!(%volume, %snapshot, %replica, bytes, "snapshot replica rebuilt");
                     State::Done
                 }
-                Err(reason) => {
+                Some(Err(reason)) => {
                     tracing::warn!(%volume, %snapshot, %replica, reason, "cannot rebuild snapshot replica; will retry");
-                    State::failed(reason, *retry_delay, shared.tainted.load(Ordering::Relaxed))
+                    rebuild.retry.postpone(RETRY_DELAYS);
+                    State::Failed(reason.clone())
                 }
             };
+            changed = true;
         }
         changed
-    }
-
-    /// Returns the retry delay to apply if the next attempt fails.
-    fn next_retry_delay(&self, key: &SnapshotReplicaKey) -> Duration {
-        match self.rebuilds.get(key) {
-            Some(State::Failed { retry_delay, .. }) => (*retry_delay * 2).min(MAX_RETRY_DELAY),
-            Some(State::Running { retry_delay, .. }) => *retry_delay,
-            Some(State::Done) | None => INITIAL_RETRY_DELAY,
-        }
     }
 
     /// Returns whether this snapshot replica is being rebuilt. No other code may touch its files during that
     /// time.
     pub fn is_running(&self, key: &SnapshotReplicaKey) -> bool {
-        matches!(self.rebuilds.get(key), Some(State::Running { .. }))
+        matches!(self.stage(key), Stage::Running(_))
     }
 
     /// Returns whether any rebuild is running.
     pub fn any_running(&self) -> bool {
-        self.rebuilds
-            .values()
-            .any(|state| matches!(state, State::Running { .. }))
+        self.rebuilds.keys().any(|key| self.is_running(key))
     }
 
     /// Returns the progress of one rebuild.
     pub fn stage(&self, key: &SnapshotReplicaKey) -> Stage {
-        match self.rebuilds.get(key) {
+        match self.rebuilds.get(key).map(|rebuild| &rebuild.state) {
             None => Stage::Waiting(String::new()),
-            Some(State::Running { shared, .. }) => Stage::Running(shared.compared.load(Ordering::Relaxed)),
-            Some(State::Failed { reason, .. }) => Stage::Waiting(reason.clone()),
+            Some(State::Running { job, .. }) => Stage::Running(job.progress()),
+            Some(State::Failed(reason)) => Stage::Waiting(reason.clone()),
             Some(State::Done) => Stage::Done,
         }
     }
@@ -279,11 +221,11 @@ fn bases(
 }
 
 /// Runs one rebuild attempt. Returns the number of bytes that differed from the source.
-fn run(mut source: Sources, target: &mut RebuildTarget, size: u64, shared: &Shared) -> Result<u64, String> {
+fn run(mut source: Sources, target: &mut RebuildTarget, size: u64, signals: &Signals) -> Result<u64, String> {
     target.begin()?;
     let (mut rebuild, mut delta) = (SnapshotRebuild::new(size, MAX_REQUEST_BYTES), Delta::default());
     while !rebuild.is_done() {
-        if shared.stop.load(Ordering::Relaxed) {
+        if signals.is_stopped() {
             return Err("the rebuild was cancelled".to_owned());
         }
         let rest = ByteRange::new(rebuild.compared(), size - rebuild.compared());
@@ -296,7 +238,7 @@ fn run(mut source: Sources, target: &mut RebuildTarget, size: u64, shared: &Shar
         for (offset, gap) in std::mem::take(&mut source.gaps) {
             target.mark(offset, gap).map_err(|error| error.to_string())?;
         }
-        shared.compared.store(rebuild.compared(), Ordering::Relaxed);
+        signals.advance(rebuild.compared());
     }
     Ok(rebuild.copied())
 }

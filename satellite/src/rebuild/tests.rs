@@ -13,6 +13,7 @@ use stor_satellite_storage::pool::file::replica_files;
 use uuid::Uuid;
 
 use super::*;
+use crate::desired::snapshots::RebuildSpec;
 use crate::desired::snapshots::{DesiredSnapshotReplica, RebuildSource as ProtoSource};
 use crate::desired::{DesiredReplica, ReplicaAction};
 

@@ -3,25 +3,24 @@
 //! Each pool runs one check of each kind at a time, and each snapshot replica one check, on their own threads. The newest
 //! snapshot is first, because it shares the most with its volume. Results go to the pool's findings. A failed check is repeated for as long as the desired state asks for it.
 
+mod checker;
 mod evidence;
-mod job;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use stor_proto::satellite::SnapshotVerification;
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_storage::pool::snapshots::{SnapshotAction, SnapshotReplicaKey};
-use stor_satellite_storage::pool::staged::Base;
 use stor_satellite_storage::pool::store::ReplicaStore;
 
+use self::checker::Checker;
 use self::evidence::Evidence;
-use self::job::{Job, Signals};
 use crate::desired::snapshots::{DesiredSnapshotReplica, RebuildSource};
+use crate::job::{Job, Retry};
 use crate::snapshot_reader::Others;
 
 /// The delay before the first retry, and the limit up to which it doubles.
@@ -77,10 +76,9 @@ struct Check {
     pool: String,
     task: Task,
     others: Others,
-    signals: Arc<Signals>,
-    thread: Option<JoinHandle<()>>,
-    retry_delay: Duration,
-    retry_at: Instant,
+    is_damage_recorded: Arc<AtomicBool>,
+    job: Option<Job>,
+    retry: Retry,
 }
 
 /// The checks of this node.
@@ -99,7 +97,7 @@ impl SnapshotChecks {
         wanted: impl Iterator<Item = (&'a SnapshotReplicaKey, &'a DesiredSnapshotReplica)>,
         stores: &BTreeMap<String, ReplicaStore>,
     ) {
-        let (now, mut due, mut requested) = (Instant::now(), BTreeMap::new(), BTreeMap::new());
+        let (mut due, mut requested) = (BTreeMap::new(), BTreeMap::new());
         for (&key, wanted) in wanted {
             let Some(store) = stores.get(&wanted.pool) else {
                 continue;
@@ -113,53 +111,68 @@ impl SnapshotChecks {
         }
         self.evidence.update(&requested);
         self.all.retain(|id, check| {
-            if check.thread.take_if(|thread| thread.is_finished()).is_some() {
-                check.retry_at = now + check.retry_delay;
+            if let Some(job) = check.job.take_if(|job| !job.is_running()) {
+                if let Some(Err(error)) = job.outcome() {
+                    tracing::warn!(error, "a check of a snapshot replica has failed; will retry");
+                }
+                check.retry.postpone(RETRY_DELAYS);
             }
             let current = due.get(id).filter(|(task, ..)| *task == check.task);
             if let Some(spec) = current.and_then(|(_, wanted, _)| wanted.repair.as_ref()) {
                 check.others.renew(spec);
             }
             let is_recorded = current.is_some_and(|(_, wanted, _)| wanted.is_damage_recorded);
-            check
-                .signals
-                .is_damage_recorded
-                .store(is_recorded, Ordering::Relaxed);
-            let is_due = current.is_some();
-            if let Some(thread) = check.thread.as_ref().filter(|_| !is_due) {
-                check.signals.stop.store(true, Ordering::Relaxed);
-                thread.thread().unpark();
-            }
-            is_due || check.thread.is_some()
+            check.is_damage_recorded.store(is_recorded, Ordering::Relaxed);
+            check.job.iter().filter(|_| current.is_none()).for_each(Job::stop);
+            current.is_some() || check.job.is_some()
         });
         let mut due = Vec::from_iter(due);
         due.sort_by_key(|((key, kind), _)| (key.0, Reverse(key.1), *kind));
         for ((key, kind), (task, wanted, store)) in due {
             let is_busy = self.all.iter().any(|(id, check)| {
-                (id.0 == key || id.1 == kind && check.pool == wanted.pool) && check.thread.is_some()
+                (id.0 == key || id.1 == kind && check.pool == wanted.pool) && check.job.is_some()
             });
-            let last = self.all.get(&(key, kind));
-            if is_busy || last.is_some_and(|last| now < last.retry_at) {
+            let retry = self.all.get(&(key, kind)).map_or_default(|last| last.retry);
+            if is_busy || !retry.is_due() {
                 continue;
             }
-            let retry_delay = last.map_or(RETRY_DELAYS.0, |last| (last.retry_delay * 2).min(RETRY_DELAYS.1));
-            let (signals, others) = (Arc::default(), Others::new(peers, wanted.repair.as_ref()));
-            let job = Job::new(store, key, wanted, others.clone(), Arc::clone(&signals));
+            let (is_damage_recorded, others) = (Arc::default(), Others::new(peers, wanted.repair.as_ref()));
             let base = match task {
                 Task::Verify(scrub) => self.evidence.start(store, key, scrub),
                 Task::Repair(_) => None,
             };
-            let thread = spawn(job, task.clone(), base);
+            let own = (
+                store.clone(),
+                wanted.clone(),
+                others.clone(),
+                Arc::clone(&is_damage_recorded),
+                task.clone(),
+            );
+            let job = Job::start("check-snapshot", move |signals| {
+                let (store, wanted, others, is_damage_recorded, task) = own;
+                let mut checker = Checker::new(
+                    &store,
+                    key,
+                    &wanted,
+                    others,
+                    (Arc::clone(signals), is_damage_recorded),
+                );
+                let (operation, result) = match task {
+                    Task::Verify(scrub) => ("verify", checker.verify(scrub, base)),
+                    Task::Repair(_) => ("repair", checker.repair()),
+                };
+                result.map_err(|error| format!("cannot {operation} {}: {error}", checker.path().display()))
+            });
+            let (pool, job) = (wanted.pool.clone(), Some(job));
             self.all.insert(
                 (key, kind),
                 Check {
-                    pool: wanted.pool.clone(),
+                    pool,
                     task,
                     others,
-                    signals,
-                    thread,
-                    retry_delay,
-                    retry_at: now + retry_delay,
+                    is_damage_recorded,
+                    job,
+                    retry,
                 },
             );
         }
@@ -167,28 +180,13 @@ impl SnapshotChecks {
 
     /// Whether any check is running.
     pub(crate) fn any_running(&self) -> bool {
-        self.all.values().any(|check| check.thread.is_some())
+        self.all.values().any(|check| check.job.is_some())
     }
 
     /// Whether a check has the snapshot replica open, which must not be deleted during that time.
     pub(crate) fn is_running(&self, key: &SnapshotReplicaKey) -> bool {
         self.all
             .range((*key, Kind::Scrub)..=(*key, Kind::Repair))
-            .any(|(_, check)| check.thread.is_some())
+            .any(|(_, check)| check.job.is_some())
     }
-}
-
-fn spawn(mut job: Job, task: Task, base: Option<Base>) -> Option<JoinHandle<()>> {
-    let spawned = thread::Builder::new().name("check-snapshot".to_owned()).spawn(move || {
-        let (operation, result) = match task {
-            Task::Verify(scrub) => ("verify", job.verify(scrub, base)),
-            Task::Repair(_) => ("repair", job.repair()),
-        };
-        if let Err(error) = result {
-            tracing::warn!(path = %job.path().display(), %error, "cannot {operation} a snapshot replica; will retry");
-        }
-    });
-    spawned
-        .inspect_err(|error| tracing::warn!(%error, "cannot start a thread to check a snapshot replica"))
-        .ok()
 }

@@ -7,7 +7,6 @@ use stor_replication::checksum::{self, Mode};
 use stor_replication::range::REGION;
 use stor_replication::wire::{Kind, Status, flags};
 use stor_satellite_server::replica_server::ReplicaState;
-use stor_satellite_storage::pool::table::findings;
 
 use super::storage::{BLOCK, SIZE, Storage, wait_for};
 
@@ -50,7 +49,7 @@ fn converted_replica_keeps_its_mode_and_checks_the_range_that_it_grows_by() {
     assert_eq!(engine.request(Kind::Read, 0, range, &[]).0, Status::MediaError);
     assert_eq!(engine.request(Kind::Write, 0, range, &payload).0, Status::Ok);
     assert_eq!(engine.request(Kind::Read, 0, range, &[]), (Status::Ok, payload));
-    assert_eq!(findings::totals(pool.path()), (1, 1));
+    assert_eq!(storage.spec.store.checksum_totals(), (1, 1));
     drop(engine);
     storage.close();
 

@@ -18,7 +18,6 @@ use stor_replication::range::ByteRange;
 use stor_replication::replica::{DiskError, Event, SnapshotError, SnapshotProgress};
 use stor_replication::wire::Header;
 use stor_satellite_network::payload::Data;
-use stor_satellite_storage::pool::disk_queue::DiskQueue;
 use stor_satellite_storage::pool::file::pre_resync_clone;
 use stor_satellite_storage::pool::file::snapshot::SnapshotOutcome;
 use stor_satellite_storage::pool::store::SnapshotRequest;
@@ -248,7 +247,7 @@ impl Loop<'_> {
             is_timed: false,
             is_client_write: false,
         };
-        let queue = DiskQueue::of(&pool_of(&served.spec));
+        let queue = served.spec.store.queue().clone();
         self.spawn_task(
             key,
             move || match (file, query) {

@@ -3,7 +3,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +14,8 @@ use stor_replication::ids::OpId;
 use stor_replication::pool_queue::{Class, Lane, Request, STALL_INTERVAL, Turn};
 use stor_replication::time::Time;
 use stor_replication::wire::Header;
-use stor_satellite_storage::pool::disk_queue::{DiskQueue, Waiter, node_rate};
+use stor_satellite_storage::pool::disk_queue::{DiskQueue, Waiter};
+use stor_satellite_storage::pool::live::node_rate;
 
 use super::event_loop::{Key, Loop, Slot, now};
 use super::replica::{Served, Work};
@@ -69,7 +69,6 @@ impl Finished {
 /// What this thread has to tell the queue of one pool. It is collected for a whole iteration, to lock the queue once.
 #[derive(Debug)]
 struct Pool {
-    location: PathBuf,
     queue: DiskQueue,
     arrived: Vec<(Request, Held)>,
     finished: Finished,
@@ -110,13 +109,12 @@ impl DiskTurns {
         }
     }
 
-    /// Returns the index of the pool at `location`.
-    pub(super) fn index_of(&mut self, location: &Path) -> usize {
-        let known = self.pools.iter().position(|pool| pool.location == location);
+    /// Returns the index of the pool that has this queue.
+    pub(super) fn index_of(&mut self, queue: &DiskQueue) -> usize {
+        let known = self.pools.iter().position(|pool| pool.queue.is(queue));
         known.unwrap_or_else(|| {
             self.pools.push(Pool {
-                location: location.to_owned(),
-                queue: DiskQueue::of(location),
+                queue: queue.clone(),
                 arrived: Vec::new(),
                 finished: Finished::default(),
                 waiting: 0,

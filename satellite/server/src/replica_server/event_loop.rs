@@ -513,7 +513,7 @@ impl Loop<'_> {
             .map_err(register)?;
         let mut served = Served::new(spec, core, (data, meta), files.opened, pre_sync);
         served.repair = metadata_damage;
-        served.pool_index = self.turns.index_of(&pool);
+        served.pool_index = self.turns.index_of(served.spec.store.queue());
         self.slots.insert(key, Slot::Served(Box::new(served)));
         self.last_errors.remove(&key);
         self.rescues.remove(&key);

@@ -10,10 +10,9 @@ use stor_replication::pool_queue::{Class, Lane, Request};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{DiskAction, Event};
 use stor_satellite_network::payload::Data;
-use stor_satellite_storage::pool::disk_queue::DiskQueue;
 
 use super::blocking::TaskResult;
-use super::event_loop::{ForReplica, Key, Loop, Slot, pool_of};
+use super::event_loop::{ForReplica, Key, Loop, Slot};
 use super::replica::Served;
 
 /// Maximum number of these writes of one replica that run at a time, each on a thread.
@@ -56,7 +55,7 @@ impl Loop<'_> {
             };
             let (file, bytes) = (served.data.duplicate(&mut self.reactor), data.bytes().to_vec());
             served.shared_writes.running.insert(op, (range, data));
-            let queue = DiskQueue::of(&pool_of(&served.spec));
+            let queue = served.spec.store.queue().clone();
             let request = Request {
                 volume: key.0,
                 class: Class::Rebuild,

@@ -362,6 +362,9 @@ impl Storage {
         {
             tracing::warn!(pool = %done.pool, reason = %error, "the pool is unusable");
         }
+        if let Ok(report) = &report {
+            slot.store = Some(report.store.clone());
+        }
         let spec = slot.spec.clone();
         slot.revision = done.revision;
         let (scope, clock) = done.scope;
@@ -393,7 +396,9 @@ impl Storage {
     /// If a pool with this name is desired, discards its state and starts a job for it.
     fn restart_pool(&mut self, name: &str) {
         if let Some(spec) = self.desired.pools.get(name) {
-            let slot = Slot::new(spec.clone(), &self.lvm);
+            let mut slot = Slot::new(spec.clone(), &self.lvm);
+            // The leader would count the errors again if they were missing from one report.
+            slot.store = self.pools.remove(name).and_then(|old| old.store);
             self.pools.insert(name.to_owned(), slot);
             self.activate_all();
             self.start(name);

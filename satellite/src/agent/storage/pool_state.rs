@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use stor_replication::ids::VolumeId;
 use stor_satellite_storage::pool::backing::replica_keys;
-use stor_satellite_storage::pool::disk_queue::DiskQueue;
 use stor_satellite_storage::pool::lvm::command::Lvm;
+use stor_satellite_storage::pool::store::ReplicaStore;
 use stor_satellite_storage::pool::{Kind, PoolSpec, Usage};
 use stor_satellite_storage::pool_worker::{PoolReport, PoolWorker, SWEEP_VOLUMES, Search};
 use tokio::sync::Semaphore;
@@ -54,6 +54,8 @@ pub(super) struct Slot {
     pub(super) removing: bool,
     /// The result of the last job, with the results of earlier jobs for the volumes that it did not cover.
     pub(super) last: Option<Result<Box<PoolReport>, String>>,
+    /// The pool that was opened last, whose load and errors outlast a failure.
+    pub(super) store: Option<ReplicaStore>,
     /// The activity clock at the start of that job.
     pub(super) checked: u64,
     /// When steady volumes were last checked, and the next one to check.
@@ -85,6 +87,7 @@ impl Slot {
             rerun: false,
             removing: false,
             last: None,
+            store: None,
             checked: 0,
             sweep: (Instant::now(), VolumeId::default()),
             revision: 0,
@@ -215,7 +218,8 @@ impl Slot {
         if self.worker.is_some() || elapsed < JOB_TIMEOUT {
             return None;
         }
-        let is_slow = matches!(self.spec.kind, Kind::Thin(_)) || DiskQueue::of(&self.spec.path).is_busy();
+        let is_busy = self.store.as_ref().is_some_and(|store| store.queue().is_busy());
+        let is_slow = matches!(self.spec.kind, Kind::Thin(_)) || is_busy;
         (!is_slow || elapsed >= LONG_JOB_TIMEOUT).then_some(elapsed)
     }
 }
@@ -300,7 +304,8 @@ mod tests {
             is_timed: false,
             is_client_write: true,
         };
-        DiskQueue::of(&slot.spec.path).with(|queue, now| {
+        let store = slot.store.insert(ReplicaStore::directory(slot.spec.path.clone()));
+        store.queue().with(|queue, now| {
             // A time in the future keeps the pool busy, however long this test takes.
             let now = now + Duration::from_hours(1);
             let [first, second] = [(); 2].map(|()| queue.submit(now, request, || Box::new(drop)));

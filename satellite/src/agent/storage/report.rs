@@ -7,11 +7,10 @@ use stor_replication::metadata_format::Superblock;
 use stor_replication::range::SECTOR;
 use stor_satellite_server::replica_server::{EngineActivity, ReplicaReport, ReplicaState, SuperblockInfo};
 use stor_satellite_storage::pool::backing::replica_keys;
-use stor_satellite_storage::pool::disk_queue::DiskQueue;
 use stor_satellite_storage::pool::orphans::Orphan;
 use stor_satellite_storage::pool::snapshots::{SnapshotAction, SnapshotPresence, SnapshotReplicaKey};
+use stor_satellite_storage::pool::store::ReplicaStore;
 use stor_satellite_storage::pool::subprocess::CommandError;
-use stor_satellite_storage::pool::table::findings;
 
 use super::pool_state::Slot;
 use super::{Key, Storage};
@@ -23,8 +22,8 @@ use crate::rebuild::Stage;
 /// Maximum number of damaged offsets in the status of a snapshot replica.
 const MAX_DAMAGED_OFFSETS: usize = 16;
 
-fn load(pool: &std::path::Path) -> proto::PoolLoad {
-    let load = DiskQueue::of(pool).load();
+fn load(store: &ReplicaStore) -> proto::PoolLoad {
+    let load = store.queue().load();
     let busiest = load.busiest.iter().filter(|_| !load.saturated_for.is_zero());
     proto::PoolLoad {
         queue: load.queue,
@@ -57,8 +56,10 @@ impl Storage {
                     status.error = self.name_conflict(name, slot)?;
                     return Some(status);
                 }
-                (status.checksum_errors, status.checksum_repairs) = findings::totals(&slot.spec.path);
-                status.load = Some(load(&slot.spec.path));
+                let store = slot.store.as_ref();
+                (status.checksum_errors, status.checksum_repairs) =
+                    store.map_or_default(ReplicaStore::checksum_totals);
+                status.load = Some(store.map_or_default(load));
                 match &slot.last {
                     Some(Ok(report)) => {
                         status.error = report.obstacle.clone().unwrap_or_default();

@@ -11,7 +11,6 @@ use uuid::Uuid;
 
 use super::disk::footprint::Footprint;
 use super::file::Pool;
-use super::file::replica_files::{self, ReplicaFiles, finish_deletions};
 use super::lvm::command::Lvm;
 use super::lvm::growth::Extension;
 use super::lvm::{self, ThinPool};
@@ -114,91 +113,5 @@ pub fn release_remains(
             Ok(None) => Ok(()),
             Ok(Some(_)) | Err(_) => Err(error),
         },
-    }
-}
-
-impl Backing for Pool {
-    fn path(&self) -> &Path {
-        Pool::path(self)
-    }
-
-    fn id(&self) -> Uuid {
-        Pool::id(self)
-    }
-
-    fn store(&self) -> ReplicaStore {
-        ReplicaStore::directory(Pool::path(self).to_owned())
-    }
-
-    fn snapshots(&self) -> SnapshotMethod {
-        Pool::snapshots(self)
-    }
-
-    fn write_cache(&self, boot: &str, _: Option<&WriteCache>) -> (CacheId, Option<WriteCache>) {
-        // The only drive of a file pool is the file system's own device.
-        (Pool::write_cache_id(self, boot), None)
-    }
-
-    fn is_in_place(&self) -> bool {
-        Pool::is_in_place(self)
-    }
-
-    fn usage(&mut self) -> Result<Usage, PoolError> {
-        Pool::usage(self)
-    }
-
-    fn obstacle(&self, usage: Usage) -> Option<PoolError> {
-        Pool::obstacle(self, usage)
-    }
-
-    fn footprint(&self) -> Footprint {
-        Pool::footprint(self)
-    }
-
-    fn drift(&self) -> Vec<String> {
-        Pool::drift(self).into_iter().collect()
-    }
-
-    fn extend(&mut self, _: &Extension) -> Result<(), PoolError> {
-        // It has all the space of its file system.
-        Ok(())
-    }
-
-    fn set_locked(&mut self, locked: bool) -> Result<(), PoolError> {
-        Pool::set_locked(self, locked)
-    }
-
-    fn finish_deletions(&mut self) -> Result<usize, PoolError> {
-        Ok(finish_deletions(Pool::path(self))?)
-    }
-
-    fn activate(&mut self, _: &BTreeSet<Key>) -> Result<(), PoolError> {
-        Ok(())
-    }
-
-    fn has_replica(&self, (volume, replica): Key) -> bool {
-        ReplicaFiles::of(Pool::path(self), volume, replica).meta.exists()
-    }
-
-    fn prepare(&mut self, (volume, replica): Key) -> Result<u64, PoolError> {
-        let files = ReplicaFiles::of(Pool::path(self), volume, replica);
-        files.prepare()?;
-        Ok(files.allocated()?)
-    }
-
-    fn delete(&mut self, (volume, replica): Key) -> Result<(), PoolError> {
-        Ok(ReplicaFiles::of(Pool::path(self), volume, replica).delete()?)
-    }
-
-    fn list(&self) -> Result<Vec<Key>, PoolError> {
-        Ok(replica_files::list(Pool::path(self))?)
-    }
-
-    fn superblock(&self, (volume, replica): Key) -> Result<Superblock, String> {
-        replica_files::superblock(Pool::path(self), volume, replica)
-    }
-
-    fn release(self: Box<Self>) -> Result<bool, PoolError> {
-        Pool::release(*self)
     }
 }

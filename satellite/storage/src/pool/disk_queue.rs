@@ -3,9 +3,7 @@
 //!
 //! Its lock is never held during I/O. A data thread takes it once for a whole batch of requests.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex};
 
@@ -18,9 +16,6 @@ use stor_replication::time::Time;
 /// Receives the turn of a request that had to wait. It runs on any thread, under the queue's lock.
 pub type Waiter = Box<dyn FnOnce(Turn) + Send>;
 
-/// The queues by the location of their pool. A pool's disk is the same for the whole process.
-static QUEUES: Mutex<BTreeMap<PathBuf, DiskQueue>> = Mutex::new(BTreeMap::new());
-
 /// A handle on the queue of one pool.
 #[derive(Clone)]
 pub struct DiskQueue(Arc<Mutex<PoolQueue<Waiter>>>);
@@ -31,14 +26,16 @@ impl fmt::Debug for DiskQueue {
     }
 }
 
+impl Default for DiskQueue {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(PoolQueue::new(Time(clock::boottime())))))
+    }
+}
+
 impl DiskQueue {
-    /// Returns the queue of the pool at `location`.
-    pub fn of(location: &Path) -> Self {
-        let new = || Self(Arc::new(Mutex::new(PoolQueue::new(Time(clock::boottime())))));
-        lock(&QUEUES)
-            .entry(location.to_owned())
-            .or_insert_with(new)
-            .clone()
+    /// Whether both handles are on one queue.
+    pub fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 
     /// Runs `change` on the queue, and then gives their turns to the waiting requests for which there is room.
@@ -83,25 +80,14 @@ impl DiskQueue {
     }
 }
 
-/// Returns the bytes per second that all pools have read and written during the last few seconds.
-pub fn node_rate() -> u64 {
-    lock(&QUEUES).values().map(|queue| queue.load().rate).sum()
-}
-
 /// The place in a pool's queue for one volume's blocking transfers, which no client waits for.
 #[derive(Clone, Debug)]
 pub struct Background {
-    queue: DiskQueue,
-    volume: VolumeId,
+    pub(super) queue: DiskQueue,
+    pub(super) volume: VolumeId,
 }
 
 impl Background {
-    /// Creates the place of `volume` in the pool at `location`.
-    pub fn new(location: &Path, volume: VolumeId) -> Self {
-        let queue = DiskQueue::of(location);
-        Self { queue, volume }
-    }
-
     /// Runs a transfer of `bytes` when it has its turn.
     pub(super) fn run<T>(&self, bytes: usize, transfer: impl FnOnce() -> T) -> T {
         let request = Request {

@@ -16,6 +16,7 @@ pub mod disk;
 pub mod disk_queue;
 mod extents;
 pub mod file;
+pub mod live;
 pub mod lvm;
 pub mod marker;
 pub mod mounts;

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use stor_replication::ids::{SnapshotId, VolumeId};
 use stor_replication::replica::SnapshotError;
@@ -13,9 +14,10 @@ use super::backing::Key;
 use super::changes::{ChangeMap, Purpose};
 use super::checked::Table;
 use super::data::ReplicaData;
-use super::disk_queue::Background;
+use super::disk_queue::{Background, DiskQueue};
 use super::file::replica_files::{self, ReplicaFiles};
 use super::file::snapshot::{self, SnapshotOutcome};
+use super::live::LivePool;
 use super::lvm::crash_recovery::Repair;
 use super::lvm::mapped_chunks::MappedChunks;
 use super::lvm::thin_volumes::{Part, ThinStore};
@@ -28,7 +30,7 @@ use super::{PoolError, checks, lvm, marker};
 
 /// A handle to the replicas of one pool. Methods that do more than compute a path block on the disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ReplicaStore(pub(super) Location);
+pub struct ReplicaStore(pub(super) Location, pub(super) Arc<LivePool>);
 
 /// Where a pool keeps its replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -69,22 +71,35 @@ impl SnapshotRequest<'_> {
     }
 }
 
-impl ReplicaStore {
-    /// The store of the file pool in this directory.
-    pub fn directory(path: PathBuf) -> Self {
-        Self(Location::Directory(path))
-    }
-
-    pub(super) fn thin(store: ThinStore) -> Self {
-        Self(Location::Thin(store))
-    }
-
-    /// The path that identifies the pool. It is unique among the pools of a node.
-    pub fn location(&self) -> PathBuf {
-        match &self.0 {
-            Location::Directory(path) => path.clone(),
-            Location::Thin(store) => store.path(),
+impl Location {
+    fn path(&self) -> PathBuf {
+        match self {
+            Self::Directory(path) => path.clone(),
+            Self::Thin(store) => store.path(),
         }
+    }
+}
+
+impl ReplicaStore {
+    /// The store of the pool with this ID.
+    pub(super) fn new(id: Uuid, location: Location) -> Self {
+        let live = LivePool::of(id, location.path());
+        Self(location, live)
+    }
+
+    /// The store of a directory that has no pool marker, for tests.
+    pub fn directory(path: PathBuf) -> Self {
+        Self::new(Uuid::nil(), Location::Directory(path))
+    }
+
+    /// The path of the pool. It is unique among the present pools of a node.
+    pub fn location(&self) -> PathBuf {
+        self.0.path()
+    }
+
+    /// The queue for the pool's disk.
+    pub fn queue(&self) -> &DiskQueue {
+        &self.1.queue
     }
 
     /// The paths of a replica's data and metadata.
@@ -103,7 +118,8 @@ impl ReplicaStore {
 
     /// The place in the pool's queue for background work on `volume`.
     pub(super) fn background(&self, volume: VolumeId) -> Background {
-        Background::new(&self.location(), volume)
+        let queue = self.queue().clone();
+        Background { queue, volume }
     }
 
     /// The path of a snapshot replica.

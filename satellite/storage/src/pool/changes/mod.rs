@@ -12,12 +12,9 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use stor_host::lock;
 use stor_replication::range::ByteRange;
 
 use crate::pool::data::ReplicaData;
@@ -32,9 +29,6 @@ use tables::TablePair;
 
 /// Maximum length of the range in one query. It bounds the memory for extent lists.
 const MAX_QUERY_BYTES: u64 = 1 << 30;
-
-/// The thin pools whose last scan failed. Only the first failure in a row is logged as a warning.
-static FAILING_POOLS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// The ranges in which a snapshot replica may differ from a base, or may hold data if there is no base.
 #[derive(Debug)]
@@ -80,10 +74,16 @@ impl ChangeMap {
             .map_or(snapshot_size, |base| base.size.min(snapshot_size));
         let source = match &store.0 {
             Location::Directory(_) => Source::Files(FilePair::new(snapshot_file, base_file)?),
-            Location::Thin(store) => {
+            Location::Thin(thin) => {
                 // An open thin volume cannot be deleted.
                 drop((snapshot_file, base_file));
-                scan_thin_pool(store, snapshot, base, purpose, snapshot_size)
+                scan_thin_pool(
+                    (thin, &store.1.is_scan_failing),
+                    snapshot,
+                    base,
+                    purpose,
+                    snapshot_size,
+                )
             }
         };
         let tables = match base {
@@ -170,7 +170,7 @@ pub fn within(ranges: &[ByteRange], range: ByteRange) -> Vec<ByteRange> {
 }
 
 fn scan_thin_pool(
-    store: &ThinStore,
+    (store, is_failing): (&ThinStore, &AtomicBool),
     snapshot: SnapshotReplicaKey,
     base: Option<Base>,
     purpose: Purpose,
@@ -190,19 +190,12 @@ fn scan_thin_pool(
         base.as_ref(),
         size,
     );
-    let (pool, mut failing) = (store.path(), lock(&FAILING_POOLS));
-    match result {
-        Ok(bitmap) => {
-            failing.remove(&pool);
-            Source::Thin(bitmap)
-        }
-        Err(error) => {
-            if failing.insert(pool.clone()) {
-                tracing::warn!(pool = %pool.display(), %error, "cannot get changed blocks from the pool's metadata; snapshots are read in full");
-            }
-            Source::Unknown
-        }
+    // Only the first failure in a row is logged.
+    let was_failing = is_failing.swap(result.is_err(), Ordering::Relaxed);
+    if let (Err(error), false) = (&result, was_failing) {
+        tracing::warn!(pool = %store.path().display(), %error, "cannot get changed blocks from the pool's metadata; snapshots are read in full");
     }
+    result.map_or(Source::Unknown, Source::Thin)
 }
 
 /// Splits a range at an offset. Either part may be empty.

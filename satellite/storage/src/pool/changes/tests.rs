@@ -218,7 +218,13 @@ fn everything_is_changed_if_a_thin_pool_cannot_be_scanned() {
     let (_machine, store) = Machine::with_replica();
     let map = ChangeMap {
         tables: None,
-        source: scan_thin_pool(&store, key(2), Some(Base::Snapshot(key(1))), Purpose::Copy, SIZE),
+        source: scan_thin_pool(
+            (&store, &false.into()),
+            key(2),
+            Some(Base::Snapshot(key(1))),
+            Purpose::Copy,
+            SIZE,
+        ),
         known_end: SIZE,
         snapshot_size: SIZE,
     };

@@ -1,7 +1,7 @@
 //! File pools: replicas stored as sparse files in a directory.
 //!
 //! [`Pool::open`] rejects a directory that cannot hold replicas safely, with an error that gives the reason
-//! and the fix. [`Pool::usage`] returns the file system's own figures, not an estimate.
+//! and the fix. [`Backing::usage`] returns the file system's own figures, not an estimate.
 
 pub(super) mod create;
 mod forbidden_paths;
@@ -12,19 +12,26 @@ pub mod snapshot;
 pub(super) mod snapshot_scan;
 pub(super) mod stage;
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use stor_replication::ids::CacheId;
+use stor_replication::metadata_format::Superblock;
 use stor_satellite_control::failpoint;
 use uuid::Uuid;
 
+use self::replica_files::{ReplicaFiles, finish_deletions};
+use super::backing::{Backing, Key};
 use super::disk::diskseq::{self, Drive};
 use super::disk::footprint::Footprint;
+use super::lvm::growth::Extension;
 use super::marker::{self, Marker};
 use super::probe::{self, SnapshotMethod};
+use super::store::{Location, ReplicaStore};
+use super::write_cache_id::WriteCache;
 use super::{MIN_POOL_FREE_BYTES, OpenContext, PoolError, PoolSpec, Usage, write_cache_id};
 
 /// An open, validated file pool. The directory stays locked against other processes until this value is
@@ -105,9 +112,11 @@ impl Pool {
             lock: Some(lock),
         })
     }
+}
 
+impl Backing for Pool {
     /// Releases the lock on the directory, or takes it again.
-    pub fn set_locked(&mut self, locked: bool) -> Result<(), PoolError> {
+    fn set_locked(&mut self, locked: bool) -> Result<(), PoolError> {
         if !locked {
             self.lock = None;
         } else if self.lock.is_none() {
@@ -119,27 +128,27 @@ impl Pool {
     }
 
     /// The pool's directory.
-    pub fn path(&self) -> &Path {
+    fn path(&self) -> &Path {
         &self.spec.path
     }
 
     /// The pool id from the marker.
-    pub fn id(&self) -> Uuid {
+    fn id(&self) -> Uuid {
         self.marker.id
     }
 
     /// The snapshot method that the pool supports.
-    pub fn snapshots(&self) -> SnapshotMethod {
+    fn snapshots(&self) -> SnapshotMethod {
         self.snapshots
     }
 
     /// The current capacity and free space.
-    pub fn usage(&self) -> Result<Usage, PoolError> {
+    fn usage(&mut self) -> Result<Usage, PoolError> {
         usage(self.path())
     }
 
     /// The condition, if any, that currently prevents new replicas in the pool.
-    pub fn obstacle(&self, usage: Usage) -> Option<PoolError> {
+    fn obstacle(&self, usage: Usage) -> Option<PoolError> {
         let path = self.path().to_owned();
         let read_only = rustix::fs::statvfs(self.path())
             .is_ok_and(|info| info.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY));
@@ -169,7 +178,7 @@ impl Pool {
     }
 
     /// Examines the disks under the pool.
-    pub fn footprint(&self) -> Footprint {
+    fn footprint(&self) -> Footprint {
         let found = Footprint::below(self.drive.device);
         if found.disks.is_empty() {
             // btrfs has its own device number.
@@ -179,21 +188,22 @@ impl Pool {
     }
 
     /// Describes a change to the marker that would keep the pool from opening again.
-    pub fn drift(&self) -> Option<String> {
-        let found = marker::read(self.path()).ok()??;
+    fn drift(&self) -> Vec<String> {
+        let found = marker::read(self.path()).ok().flatten();
         let Marker { id, node, pool, .. } = &self.marker;
-        (found.id == *id && (&found.node, &found.pool) != (node, pool)).then(|| {
+        let changed = found.filter(|found| found.id == *id && (&found.node, &found.pool) != (node, pool));
+        Vec::from_iter(changed.map(|_| {
             let path = self.path().join(marker::MARKER);
             format!(
                 "{} was changed, so the pool will not open again; set its node to {node} and its pool to {pool}",
                 path.display()
             )
-        })
+        }))
     }
 
     /// Whether the path still refers to the file system that was opened. A different file system may have
     /// been mounted there, or the same one may have been remounted.
-    pub fn is_in_place(&self) -> bool {
+    fn is_in_place(&self) -> bool {
         // A failed `stat` does not prove that the file system changed. The error surfaces when the pool is
         // used.
         fs::metadata(self.path()).map_or(true, |metadata| {
@@ -203,17 +213,18 @@ impl Pool {
 
     /// The pool's write cache id. It stays the same until the node reboots, or the file system's drive
     /// changes or is disconnected.
-    pub fn write_cache_id(&self, boot: &str) -> CacheId {
-        write_cache_id::identity(
-            &write_cache_id::effective_boot_id(boot),
-            &[self.drive],
-            self.marker.id,
+    fn write_cache(&self, boot: &str, _: Option<&WriteCache>) -> (CacheId, Option<WriteCache>) {
+        // The only drive of a file pool is the file system's own device.
+        let boot = write_cache_id::effective_boot_id(boot);
+        (
+            write_cache_id::identity(&boot, &[self.drive], self.marker.id),
+            None,
         )
     }
 
     /// Releases the directory for reuse by another pool if it holds no volumes. Returns whether it was
     /// released.
-    pub fn release(self) -> Result<bool, PoolError> {
+    fn release(self: Box<Self>) -> Result<bool, PoolError> {
         if replica_files::has_volumes(self.path())? {
             return Ok(false);
         }
@@ -221,6 +232,45 @@ impl Pool {
         marker::remove(self.path()).map_err(|source| system("remove the marker of", self.path(), source))?;
         failpoint::point("pool-given-up");
         Ok(true)
+    }
+
+    fn store(&self) -> ReplicaStore {
+        ReplicaStore::new(self.id(), Location::Directory(self.path().to_owned()))
+    }
+
+    fn extend(&mut self, _: &Extension) -> Result<(), PoolError> {
+        // It has all the space of its file system.
+        Ok(())
+    }
+
+    fn finish_deletions(&mut self) -> Result<usize, PoolError> {
+        Ok(finish_deletions(self.path())?)
+    }
+
+    fn activate(&mut self, _: &BTreeSet<Key>) -> Result<(), PoolError> {
+        Ok(())
+    }
+
+    fn has_replica(&self, (volume, replica): Key) -> bool {
+        ReplicaFiles::of(self.path(), volume, replica).meta.exists()
+    }
+
+    fn prepare(&mut self, (volume, replica): Key) -> Result<u64, PoolError> {
+        let files = ReplicaFiles::of(self.path(), volume, replica);
+        files.prepare()?;
+        Ok(files.allocated()?)
+    }
+
+    fn delete(&mut self, (volume, replica): Key) -> Result<(), PoolError> {
+        Ok(ReplicaFiles::of(self.path(), volume, replica).delete()?)
+    }
+
+    fn list(&self) -> Result<Vec<Key>, PoolError> {
+        Ok(replica_files::list(self.path())?)
+    }
+
+    fn superblock(&self, (volume, replica): Key) -> Result<Superblock, String> {
+        replica_files::superblock(self.path(), volume, replica)
     }
 }
 

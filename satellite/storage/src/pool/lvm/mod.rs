@@ -69,7 +69,7 @@ use super::disk::fingerprint::WipeConfirmation;
 use super::disk::footprint::Footprint;
 use super::disk::identity::Identity;
 use super::probe::SnapshotMethod;
-use super::store::ReplicaStore;
+use super::store::{Location, ReplicaStore};
 use super::subprocess::CommandError;
 use super::write_cache_id::WriteCache;
 use super::{MIN_POOL_FREE_BYTES, OpenContext, PoolError, PoolSpec, Usage};
@@ -286,7 +286,7 @@ impl Backing for ThinPool {
     }
 
     fn store(&self) -> ReplicaStore {
-        ReplicaStore::thin(self.store.clone())
+        ReplicaStore::new(self.id, Location::Thin(self.store.clone()))
     }
 
     fn snapshots(&self) -> SnapshotMethod {

@@ -232,7 +232,7 @@ mod tests {
             replica,
             data: store.device(volume, replica, Part::Data),
             meta: store.device(volume, replica, Part::Meta),
-            store: ReplicaStore::thin(store.clone()),
+            store: ReplicaStore::new(Uuid::nil(), crate::pool::store::Location::Thin(store.clone())),
             size,
             lineage: Lineage(Uuid::from_u128(3)),
             create: None,

@@ -3,8 +3,7 @@
 //! No function here does I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 
 use stor_host::lock;
 use stor_host::log_limit::SharedLogLimiter;
@@ -18,11 +17,10 @@ use crate::pool::store::ReplicaStore;
 /// Maximum number of sectors that a pool remembers as counted. Further ones may count more than once.
 const MAX_COUNTED: usize = 16_384;
 
-static POOLS: Mutex<BTreeMap<PathBuf, PoolFindings>> = Mutex::new(BTreeMap::new());
 static LOG: LazyLock<SharedLogLimiter> = LazyLock::new(SharedLogLimiter::default);
 
 #[derive(Debug, Default)]
-struct PoolFindings {
+pub(in crate::pool) struct PoolFindings {
     errors: u64,
     repairs: u64,
     snapshots: BTreeMap<SnapshotReplicaKey, SnapshotFindings>,
@@ -72,16 +70,14 @@ impl SnapshotFindings {
     }
 }
 
-/// The totals of damaged and of repaired sectors in the pool at this path, even if it has failed.
-pub fn totals(pool: &Path) -> (u64, u64) {
-    lock(&POOLS)
-        .get(pool)
-        .map_or((0, 0), |pool| (pool.errors, pool.repairs))
-}
-
 impl ReplicaStore {
     fn pool_findings<T>(&self, access: impl FnOnce(&mut PoolFindings) -> T) -> T {
-        access(lock(&POOLS).entry(self.location()).or_default())
+        access(&mut lock(&self.1.findings))
+    }
+
+    /// The pool's totals of damaged and of repaired sectors.
+    pub fn checksum_totals(&self) -> (u64, u64) {
+        self.pool_findings(|pool| (pool.errors, pool.repairs))
     }
 
     /// Adds to the pool's totals of damaged and of repaired sectors.

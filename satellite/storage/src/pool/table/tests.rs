@@ -10,8 +10,8 @@ use stor_replication::metadata_format::{PAGE, PageId};
 use stor_replication::range::{BLOCK, ByteRange, REGION, SECTOR};
 use uuid::Uuid;
 
+use super::PageFile;
 use super::place::Place;
-use super::{PageFile, findings};
 use crate::pool::checked::is_damage;
 use crate::pool::data::ReplicaData;
 use crate::pool::file::snapshot::RestoreProgress;
@@ -49,7 +49,7 @@ fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
 
 #[test]
 fn damage_is_counted_once_and_repaired_only_with_matching_data() {
-    let (dir, store) = pool_with(|_| ());
+    let (_dir, store) = pool_with(|_| ());
     overwrite(&store.snapshot_path(KEY), AT.offset + 9, &[6]);
     let data = store.open_snapshot(KEY).unwrap();
     assert!(is_damage(&data.read(AT).unwrap_err()));
@@ -58,10 +58,10 @@ fn damage_is_counted_once_and_repaired_only_with_matching_data() {
     ));
     assert_eq!(data.inspect(AT).unwrap().data[9], 6);
     assert!(!data.repair(AT.offset, &[8; PAGE]).unwrap());
-    assert_eq!(findings::totals(dir.path()), (1, 0));
+    assert_eq!(store.checksum_totals(), (1, 0));
     assert!(data.repair(AT.offset, &DATA).unwrap());
     assert_eq!(data.read(AT).unwrap(), DATA);
-    assert_eq!(findings::totals(dir.path()), (1, 1));
+    assert_eq!(store.checksum_totals(), (1, 1));
     assert_eq!(
         store.findings(KEY, |found| (found.damaged.count(), found.repaired)),
         (0, 1)
@@ -70,13 +70,13 @@ fn damage_is_counted_once_and_repaired_only_with_matching_data() {
 
 #[test]
 fn sector_counts_once_for_a_volume_and_all_its_snapshots() {
-    let (dir, store) = pool_with(|_| ());
+    let (_dir, store) = pool_with(|_| ());
     for snapshot in 1..4 {
         store.note_damage((KEY.0, SnapshotId(Uuid::from_u128(snapshot)), KEY.2), 0, false);
     }
     assert_eq!(store.note_replica_damage(KEY.0, &[0, 1].into()), 1);
     store.note_damage(KEY, SECTOR, false);
-    assert_eq!(findings::totals(dir.path()), (1, 0));
+    assert_eq!(store.checksum_totals(), (1, 0));
     // The disk has damaged the replica again after a repair.
     assert_eq!(store.note_replica_damage(KEY.0, &[0].into()), 0);
 }
@@ -144,12 +144,12 @@ fn damage_in_the_header_or_the_maps_leaves_the_data_unverified() {
 
 #[test]
 fn marked_sector_blames_no_disk_and_vouches_for_no_content() {
-    let (dir, store) = pool_with(|data| assert!(data.mark_damaged(AT.offset).unwrap()));
+    let (_dir, store) = pool_with(|data| assert!(data.mark_damaged(AT.offset).unwrap()));
     let data = store.open_snapshot(KEY).unwrap();
     assert_eq!(data.judge(AT.offset, &DATA, &[8; PAGE]), Verdict::Unverified);
     assert!(data.repair(AT.offset, &[8; PAGE]).unwrap());
     assert_eq!(store.open_snapshot(KEY).unwrap().read(AT).unwrap(), [8; PAGE]);
-    assert_eq!(findings::totals(dir.path()), (0, 0));
+    assert_eq!(store.checksum_totals(), (0, 0));
 }
 
 #[test]

@@ -21,20 +21,14 @@ use stor_satellite_storage::pool::store::ReplicaStore;
 
 use super::evidence::Unshared;
 use crate::desired::snapshots::DesiredSnapshotReplica;
+use crate::job::Signals;
 use crate::snapshot_reader::{Content, Gap, Others, SnapshotReader};
 
 /// How long a repair waits for the leader to record the damage. A busy leader looks for damage only every 10 s.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the agent tells a running check.
-#[derive(Debug, Default)]
-pub(super) struct Signals {
-    pub(super) stop: AtomicBool,
-    pub(super) is_damage_recorded: AtomicBool,
-}
-
-pub(super) struct Job {
+pub(super) struct Checker {
     store: ReplicaStore,
     key: SnapshotReplicaKey,
     size: u64,
@@ -42,16 +36,17 @@ pub(super) struct Job {
     wants_table: bool,
     reader: SnapshotReader,
     signals: Arc<Signals>,
+    is_damage_recorded: Arc<AtomicBool>,
     has_waited: bool,
 }
 
-impl Job {
+impl Checker {
     pub(super) fn new(
         store: &ReplicaStore,
         key: SnapshotReplicaKey,
         wanted: &DesiredSnapshotReplica,
         others: Others,
-        signals: Arc<Signals>,
+        (signals, is_damage_recorded): (Arc<Signals>, Arc<AtomicBool>),
     ) -> Self {
         let has_others = wanted
             .repair
@@ -64,6 +59,7 @@ impl Job {
             wants_table: wanted.checksums && has_others,
             reader: SnapshotReader::new(key, None, others, true),
             signals,
+            is_damage_recorded,
             has_waited: false,
         }
     }
@@ -73,7 +69,7 @@ impl Job {
     }
 
     fn is_stopped(&self) -> bool {
-        self.signals.stop.load(Ordering::Relaxed)
+        self.signals.is_stopped()
     }
 
     /// Waits once for the record of the damage: the leader reads only the latest report, and would miss a quick repair.
@@ -81,7 +77,7 @@ impl Job {
     fn await_record(&mut self) -> bool {
         let deadline = Instant::now() + RECORD_TIMEOUT;
         while !self.has_waited && !self.is_stopped() {
-            if self.signals.is_damage_recorded.load(Ordering::Relaxed) || Instant::now() >= deadline {
+            if self.is_damage_recorded.load(Ordering::Relaxed) || Instant::now() >= deadline {
                 self.has_waited = true;
             } else {
                 thread::park_timeout(RECORD_POLL_INTERVAL);
