@@ -13,6 +13,9 @@ use storctl_base::{
 };
 use storctl_setup::{quickstart, setup};
 
+#[macro_use(table)]
+extern crate storctl_base;
+
 mod args;
 mod ceiling;
 mod commands;

@@ -89,14 +89,6 @@ fn problem_message(problem: &Problem) -> String {
     text
 }
 
-/// Converts the result of a deletion, treating "not found" as success.
-pub(crate) fn ignore_not_found(result: Result<(), Error>) -> Result<(), Status> {
-    match result {
-        Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-        Err(error) => Err(status(&error)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

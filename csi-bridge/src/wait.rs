@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
+use stor_api::calls::Call;
 use stor_client::goal::{GoalState, Poller, Unmet};
+use stor_client::transport::Transport;
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 
@@ -62,7 +64,26 @@ impl Wait {
     /// Takes the result of one poll, and returns `None` when it is time for the next. A failure has the code `failed`,
     /// which must be `ABORTED` if it leaves an object behind.
     pub(crate) async fn step<T>(&mut self, state: GoalState<T>, failed: Code) -> Result<Option<T>, Status> {
-        self.poller.step(state).await.map_err(|unmet| match unmet {
+        self.poller
+            .step(state)
+            .await
+            .map_err(|unmet| self.status(unmet, failed))
+    }
+
+    /// Reads an object until it reaches `goal`. `failed` is that of [`Self::step`].
+    pub(crate) async fn watch<R: Send, T>(
+        &mut self,
+        api: &impl Transport<Error = Status>,
+        read: Call<R>,
+        goal: impl Fn(Option<R>) -> GoalState<T>,
+        failed: Code,
+    ) -> Result<T, Status> {
+        let result = self.poller.watch(api, read, goal).await?;
+        result.map_err(|unmet| self.status(unmet, failed))
+    }
+
+    fn status(&self, unmet: Unmet, failed: Code) -> Status {
+        match unmet {
             Unmet::TimedOut(reason) => Status::aborted(format!(
                 "{}: {reason}; the operation is still in progress, retry later",
                 self.subject
@@ -71,7 +92,7 @@ impl Wait {
                 Status::aborted(format!("{fault}; retry the request"))
             }
             Unmet::Failed(fault) => Status::new(failed, fault.to_string()),
-        })
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Commands that take several names.
 
+use std::borrow::Borrow;
+
 use serde_json::Value;
 use stor_api::objects::Page;
 
@@ -13,22 +15,22 @@ impl Context {
     ///
     /// With one target, the output is that of `command`. With several, JSON and YAML output is one document,
     /// `{"items": […]}`, with the results of the targets that succeeded.
-    pub async fn for_each<T>(
+    pub async fn for_each<T: Borrow<U>, U: ?Sized>(
         &self,
         targets: &[T],
-        command: impl AsyncFn(&Self, &T) -> Result<(), Failure>,
+        command: impl AsyncFn(&Self, &U) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         if let [target] = targets {
-            return command(self, target).await;
+            return command(self, target.borrow()).await;
         }
         self.for_all(targets, command).await
     }
 
     /// Like [`Self::for_each`], but JSON and YAML output is a list even for one target.
-    pub async fn for_all<T>(
+    pub async fn for_all<T: Borrow<U>, U: ?Sized>(
         &self,
         targets: &[T],
-        command: impl AsyncFn(&Self, &T) -> Result<(), Failure>,
+        command: impl AsyncFn(&Self, &U) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let is_document = matches!(self.out.format, Format::Json | Format::Yaml);
         let mut each = self.clone();
@@ -38,7 +40,7 @@ impl Context {
         }
         let mut failures = Vec::new();
         for target in targets {
-            failures.extend(each.out.conclude(command(&each, target).await).err());
+            failures.extend(each.out.conclude(command(&each, target.borrow()).await).err());
         }
         if is_document {
             let results = each.out.take_captured();

@@ -57,8 +57,13 @@ impl Context {
         let dry_runs = calls.iter().map(|call| call.clone().dry_run());
         let plan = self.plan_of(dry_runs.collect()).await?;
         self.accept(&plan)?;
+        self.send_planned(&plan, calls).await
+    }
+
+    /// Sends the changes of a `plan` that was [accepted](Self::accept).
+    pub async fn send_planned<R>(&self, plan: &Plan, calls: Vec<Call<R>>) -> Result<Option<R>, Failure> {
         // The plans of the later changes were made without the first, so they cannot be compared.
-        let (mut confirmed, mut response) = (self.confirmation(&plan), None);
+        let (mut confirmed, mut response) = (self.confirmation(plan), None);
         for call in calls {
             response = Some(self.client.send(call.confirmed(confirmed.take())).await?);
         }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use stor_api::calls::Call;
 use stor_api::client::Client;
+use stor_client::transport::Transport;
 
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -29,6 +31,14 @@ pub struct Context {
     pub no_wait: bool,
     /// The user has answered the command's own question, which covers its consequences.
     pub is_confirmed: Arc<AtomicBool>,
+}
+
+impl Transport for Context {
+    type Error = Failure;
+
+    async fn find<R: Send>(&self, read: Call<R>) -> Result<Option<R>, Failure> {
+        Ok(self.client.find(read).await?)
+    }
 }
 
 impl Context {

@@ -11,8 +11,7 @@ use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::IfExists;
-use crate::output::Done;
-use crate::output::table::{Column, Fields, Table};
+use crate::output::table::{Fields, Table};
 use crate::parse;
 
 impl Object for Class {
@@ -84,11 +83,7 @@ pub(crate) async fn run(context: &Context, verb: ClassVerb) -> Result<(), Failur
             context.out.object(&class, |_| format!("class {name} {result}\n"))
         }
         ClassVerb::Describe { name } => context.out.object(&context.client.class(&name).await?, describe),
-        ClassVerb::Delete { names } => {
-            context
-                .for_each(&names, async |context, name| delete(context, name).await)
-                .await
-        }
+        ClassVerb::Delete { names } => context.for_each(&names, delete).await,
     }
 }
 
@@ -101,10 +96,7 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
         context.confirm(&question, &format!("storctl class delete {name}"))?;
     }
     request.send().await?;
-    context.out.done(
-        &Done::new("class", name, "deleted"),
-        &format!("class {name} deleted"),
-    )
+    context.out.report("class", name, "deleted")
 }
 
 fn replicas(class: &Class) -> String {
@@ -123,32 +115,18 @@ fn keep_deleted(class: &Class) -> String {
 }
 
 fn table(classes: &[Class]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::right("REPLICAS"),
-        Column::left("POOL"),
-        Column::optional("TAGS"),
-        Column::optional("TRANSPORT"),
-        Column::optional("SPREAD"),
-        Column::optional("TOGETHER"),
-        Column::optional("KEEP DELETED"),
-        Column::right("VOLUMES"),
-    ]);
-    for class in classes {
+    table! { class in classes;
         let spec = &class.spec;
-        table.row([
-            spec.name.clone().into(),
-            replicas(class).into(),
-            spec.pool.clone().unwrap_or_else(|| "any".to_owned()).into(),
-            spec.tags.join(" ").into(),
-            spec.transport.clone().unwrap_or_default().into(),
-            spec.spread.clone().unwrap_or_default().into(),
-            spec.together.clone().unwrap_or_default().into(),
-            keep_deleted(class).into(),
-            class.volumes.to_string().into(),
-        ]);
+        "NAME" left => spec.name.clone(),
+        "REPLICAS" right => replicas(class),
+        "POOL" left => spec.pool.clone().unwrap_or_else(|| "any".to_owned()),
+        "TAGS" optional => spec.tags.join(" "),
+        "TRANSPORT" optional => spec.transport.clone().unwrap_or_default(),
+        "SPREAD" optional => spec.spread.clone().unwrap_or_default(),
+        "TOGETHER" optional => spec.together.clone().unwrap_or_default(),
+        "KEEP DELETED" optional => keep_deleted(class),
+        "VOLUMES" right => class.volumes.to_string(),
     }
-    table
 }
 
 fn seconds(millis: u32) -> String {

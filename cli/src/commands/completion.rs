@@ -44,113 +44,33 @@ pub(crate) fn print(shell: Shell) -> Result<(), Failure> {
     output::print(&String::from_utf8_lossy(&script))
 }
 
-/// Completes volume names.
-pub(crate) fn volumes() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| {
-            Ok(c.volumes(&Filter::default())
-                .await?
-                .into_iter()
-                .map(|v| v.name)
-                .collect())
-        })
-    })
+/// Defines one completer for each row: the list that it reads, and the candidate for each item, if any.
+macro_rules! completers {
+    ($($list:ident($($filter:expr)?) => $candidate:expr;)*) => {$(
+        pub(crate) fn $list() -> ArgValueCandidates {
+            ArgValueCandidates::new(|| {
+                fetch_candidates(async |client| {
+                    Ok(client.$list($(&$filter)?).await?.into_iter().filter_map($candidate).collect())
+                })
+            })
+        }
+    )*};
 }
 
-/// Completes node names.
-pub(crate) fn nodes() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.nodes().await?.into_iter().map(|n| n.name).collect()))
-    })
-}
-
-/// Completes pool names.
-pub(crate) fn pools() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.pools().await?.into_iter().map(|p| p.name).collect()))
-    })
-}
-
-/// Completes class names.
-pub(crate) fn classes() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.classes().await?.into_iter().map(|k| k.spec.name).collect()))
-    })
-}
-
-/// Completes snapshot names in the form `VOLUME@NAME`.
-pub(crate) fn snapshots() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| {
-            let all = c.snapshots(&Filter::default()).await?;
-            Ok(all
-                .into_iter()
-                .map(|snapshot| format!("{}@{}", snapshot.volume, snapshot.name))
-                .collect())
-        })
-    })
-}
-
-/// Completes schedule names.
-pub(crate) fn schedules() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.schedules().await?.into_iter().map(|s| s.name).collect()))
-    })
-}
-
-/// Completes mirror names.
-pub(crate) fn mirrors() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.mirrors().await?.into_iter().map(|m| m.name).collect()))
-    })
-}
-
-/// Completes target names.
-pub(crate) fn targets() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.targets().await?.into_iter().map(|t| t.name).collect()))
-    })
-}
-
-/// Completes remote names.
-pub(crate) fn remotes() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.remotes().await?.into_iter().map(|r| r.name).collect()))
-    })
-}
-
-/// Completes the IDs of unfinished backup jobs.
-pub(crate) fn backup_jobs() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| {
-            let all = c.backup_jobs(&Filter::default()).await?.into_iter();
-            Ok(all
-                .filter(|job| !job.state.is_finished())
-                .map(|job| job.id)
-                .collect())
-        })
-    })
-}
-
-/// Completes controller names.
-pub(crate) fn controllers() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.controllers().await?.into_iter().map(|k| k.name).collect()))
-    })
-}
-
-/// Completes tenant names.
-pub(crate) fn tenants() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.tenants().await?.into_iter().map(|t| t.name).collect()))
-    })
-}
-
-/// Completes token names.
-pub(crate) fn tokens() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| {
-        fetch_candidates(async |c| Ok(c.tokens().await?.into_iter().map(|t| t.name).collect()))
-    })
+completers! {
+    backup_jobs(Filter::default()) => |job| (!job.state.is_finished()).then_some(job.id);
+    classes() => |class| Some(class.spec.name);
+    controllers() => |controller| Some(controller.name);
+    mirrors() => |mirror| Some(mirror.name);
+    nodes() => |node| Some(node.name);
+    pools() => |pool| Some(pool.name);
+    remotes() => |remote| Some(remote.name);
+    schedules() => |schedule| Some(schedule.name);
+    snapshots(Filter::default()) => |snapshot| Some(format!("{}@{}", snapshot.volume, snapshot.name));
+    targets() => |target| Some(target.name);
+    tenants() => |tenant| Some(tenant.name);
+    tokens() => |token| Some(token.name);
+    volumes(Filter::default()) => |volume| Some(volume.name);
 }
 
 /// Fetches names from the cluster that the variables or the current context select. Returns no candidates if the request

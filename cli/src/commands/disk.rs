@@ -8,7 +8,7 @@ use stor_api::size;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::table::{Cell, Column, Table, Tone};
+use crate::output::table::{Cell, Table, Tone};
 use crate::parse;
 
 /// Subcommands of `storctl disk`.
@@ -25,14 +25,7 @@ pub(crate) enum DiskVerb {
 /// Runs a `storctl disk` subcommand.
 pub(crate) async fn run(context: &Context, verb: DiskVerb) -> Result<(), Failure> {
     let DiskVerb::List { node } = verb;
-    let disks = context
-        .client
-        .disks(&Filter {
-            node,
-            volume: None,
-            tenant: None,
-        })
-        .await?;
+    let disks = context.client.disks(&Filter::new(node, None)).await?;
     context.out.list(
         disks,
         "no disks found: no online node has reported any; a node that has just started is still scanning",
@@ -41,37 +34,24 @@ pub(crate) async fn run(context: &Context, verb: DiskVerb) -> Result<(), Failure
 }
 
 fn table(disks: &[Disk]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NODE"),
-        Column::left("PATH"),
-        Column::right("SIZE"),
-        Column::left("KIND"),
-        Column::optional("MODEL"),
-        Column::optional("SERIAL"),
-        Column::left("STATE"),
-    ]);
-    for disk in disks {
+    table! { disk in disks;
         let state = if disk.in_use.is_empty() {
             Cell::new("unused", Tone::Good)
         } else {
             Cell::new(disk.in_use.as_str(), Tone::Faint)
         };
-        table.row([
-            disk.node.clone().into(),
-            disk.path.clone().into(),
-            size::format(disk.size_bytes).into(),
-            match disk.kind.as_str() {
-                "" | "disk" if disk.rotational => "hdd",
-                "" | "disk" => "ssd",
-                other => other,
-            }
-            .into(),
-            disk.model.clone().into(),
-            disk.serial.clone().into(),
-            state,
-        ]);
+        "NODE" left => disk.node.clone(),
+        "PATH" left => disk.path.clone(),
+        "SIZE" right => size::format(disk.size_bytes),
+        "KIND" left => match disk.kind.as_str() {
+            "" | "disk" if disk.rotational => "hdd",
+            "" | "disk" => "ssd",
+            other => other,
+        },
+        "MODEL" optional => disk.model.clone(),
+        "SERIAL" optional => disk.serial.clone(),
+        "STATE" left => state,
     }
-    table
 }
 
 #[cfg(test)]

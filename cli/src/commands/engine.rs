@@ -10,7 +10,7 @@ use stor_input::text::printable;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::table::{Cell, Column, Table, Tone};
+use crate::output::table::{Cell, Table, Tone};
 use crate::parse;
 use crate::wait::{self, GoalState};
 
@@ -73,14 +73,7 @@ pub(crate) async fn run(context: &Context, verb: EngineVerb) -> Result<(), Failu
             node,
             outdated,
         } => {
-            let mut engines = context
-                .client
-                .engines(&Filter {
-                    node,
-                    volume,
-                    tenant: None,
-                })
-                .await?;
+            let mut engines = context.client.engines(&Filter::new(node, volume)).await?;
             engines.retain(|engine| engine.outdated || !outdated);
             let empty = if outdated {
                 "no outdated engines found"
@@ -204,27 +197,16 @@ fn issue(engine: &EngineIssue) -> String {
 }
 
 fn table(engines: &[Engine]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("VOLUME"),
-        Column::left("NODE"),
-        Column::left("VERSION"),
-        Column::left("BUILD"),
-        Column::left("OUTDATED"),
-        Column::optional("REASON"),
-    ]);
-    for engine in engines {
-        table.row([
-            engine.volume.clone().into(),
-            engine.node.clone().into(),
-            engine.version.as_deref().unwrap_or("-").into(),
-            format!("{:.BUILD_WIDTH$}", engine.build.as_deref().unwrap_or("-")).into(),
-            match (&engine.version, engine.outdated) {
-                (None, _) => Cell::new("unknown", Tone::Faint),
-                (Some(_), true) => Cell::new("yes", Tone::Warn),
-                (Some(_), false) => Cell::new("no", Tone::Good),
-            },
-            engine.reason.clone().into(),
-        ]);
+    table! { engine in engines;
+        "VOLUME" left => engine.volume.clone(),
+        "NODE" left => engine.node.clone(),
+        "VERSION" left => engine.version.as_deref().unwrap_or("-"),
+        "BUILD" left => format!("{:.BUILD_WIDTH$}", engine.build.as_deref().unwrap_or("-")),
+        "OUTDATED" left => match (&engine.version, engine.outdated) {
+            (None, _) => Cell::new("unknown", Tone::Faint),
+            (Some(_), true) => Cell::new("yes", Tone::Warn),
+            (Some(_), false) => Cell::new("no", Tone::Good),
+        },
+        "REASON" optional => engine.reason.clone(),
     }
-    table
 }

@@ -1,13 +1,13 @@
 //! The `storctl event` commands.
 
 use clap::Subcommand;
-use stor_api::objects::{Event, Severity};
+use stor_api::objects::Event;
 use stor_input::text::printable;
 
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::Failure;
-use crate::output::table::{Cell, Column, Table, Tone};
+use crate::output::table::{Cell, Table, Tone, paint};
 use crate::output::{Format, print};
 
 /// Subcommands of `storctl event`.
@@ -75,11 +75,12 @@ fn line(event: &Event, format: Format) -> Result<String, Failure> {
             .map(|yaml| format!("---\n{yaml}"))
             .map_err(|e| Failure::failed(format!("cannot encode the event as YAML: {e}"))),
         Format::Table | Format::Name => {
-            let (word, tone) = severity(event.severity);
+            let word = stor_api::objects::word(&event.severity);
+            let tone = Tone::of(word);
             let time = short_time(&event.time);
             Ok(format!(
                 "{time}  {}  {:<22}  {:<16}  {}\n",
-                tone.paint(&format!("{word:<7}")),
+                paint(tone, &format!("{word:<7}")),
                 event.kind,
                 printable(&event.object),
                 printable(&event.message)
@@ -88,37 +89,20 @@ fn line(event: &Event, format: Format) -> Result<String, Failure> {
     }
 }
 
-fn severity(severity: Severity) -> (&'static str, Tone) {
-    match severity {
-        Severity::Info => ("info", Tone::Faint),
-        Severity::Warning => ("warning", Tone::Warn),
-        Severity::Error => ("error", Tone::Bad),
-    }
-}
-
 fn table(events: &[Event]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("TIME"),
-        Column::left("SEVERITY"),
-        Column::left("KIND"),
-        Column::left("OBJECT"),
-        Column::left("MESSAGE"),
-    ]);
-    for event in events {
-        let (word, tone) = severity(event.severity);
-        table.row([
-            short_time(&event.time).into(),
-            Cell::new(word, tone),
-            event.kind.clone().into(),
-            event.object.clone().into(),
-            event.message.clone().into(),
-        ]);
+    table! { event in events;
+        "TIME" left => short_time(&event.time),
+        "SEVERITY" left => Cell::state(&event.severity),
+        "KIND" left => event.kind.clone(),
+        "OBJECT" left => event.object.clone(),
+        "MESSAGE" left => event.message.clone(),
     }
-    table
 }
 
 #[cfg(test)]
 mod tests {
+    use stor_api::objects::Severity;
+
     use super::*;
 
     fn event(seq: u64, severity: Severity) -> Event {

@@ -13,7 +13,7 @@ use crate::connection::{Connection, read_token};
 use crate::context::{CALL_TIMEOUT, Context};
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
-use crate::output::table::{Column, Table};
+use crate::output::table::Table;
 use crate::output::{Done, Output};
 use crate::parse;
 
@@ -223,19 +223,16 @@ pub(crate) fn run(global: &Global, out: &Output, verb: ContextVerb) -> Result<()
                 return out.step(format!("delete context {name}"));
             }
             saved.remove(&name)?;
-            out.done(
-                &Done::new("context", &name, "deleted"),
-                &format!("context {name} deleted"),
-            )
+            out.report("context", &name, "deleted")
         }
     }
 }
 
 fn table(contexts: &[Listed<'_>]) -> Table {
-    let mut table = Table::new(&[Column::left("NAME"), Column::left("CURRENT"), Column::left("URL")]);
-    for context in contexts {
+    table! { context in contexts;
         let current = if context.current { "*" } else { "" };
-        table.row([context.name.into(), current.into(), context.url.join(",").into()]);
+        "NAME" left => context.name,
+        "CURRENT" left => current,
+        "URL" left => context.url.join(","),
     }
-    table
 }

@@ -87,11 +87,7 @@ pub(crate) struct ReplicaSelector {
 pub(crate) async fn run(context: &Context, verb: ReplicaVerb) -> Result<(), Failure> {
     match verb {
         ReplicaVerb::List { volume, node } => {
-            let filter = Filter {
-                node,
-                volume,
-                tenant: None,
-            };
+            let filter = Filter::new(node, volume);
             let replicas = context.client.replicas(&filter).await?;
             context
                 .out

@@ -5,7 +5,7 @@ mod set;
 
 use clap::{ArgGroup, Args, Subcommand};
 use stor_api::calls;
-use stor_api::objects::{Schedule, ScheduleState};
+use stor_api::objects::Schedule;
 use stor_client::settings::Kind;
 
 use super::settings::{NewSettings, Object};
@@ -14,8 +14,8 @@ use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::Failure;
 use crate::existing::IfExists;
-use crate::output::table::{Cell, Column, Fields, Table, Tone};
-use crate::output::{Done, width};
+use crate::output::table::{Cell, Fields, Table};
+use crate::output::width;
 use crate::parse;
 
 /// The settings that say what a schedule keeps.
@@ -99,11 +99,7 @@ pub(crate) async fn run(context: &Context, verb: ScheduleVerb) -> Result<(), Fai
         ScheduleVerb::Pause(Names { names }) => set::pause(context, &names, true).await,
         ScheduleVerb::Resume(Names { names }) => set::pause(context, &names, false).await,
         ScheduleVerb::Run { name } => run::run(context, &name).await,
-        ScheduleVerb::Delete(Names { names }) => {
-            context
-                .for_each(&names, async |context, name| delete(context, name).await)
-                .await
-        }
+        ScheduleVerb::Delete(Names { names }) => context.for_each(&names, delete).await,
     }
 }
 
@@ -137,10 +133,7 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
         .confirm(&format!("storctl schedule delete {name}"))
         .await?;
     request.send().await?;
-    context.out.done(
-        &Done::new("schedule", name, "deleted"),
-        &format!("schedule {name} deleted"),
-    )
+    context.out.report("schedule", name, "deleted")
 }
 
 fn time(time: Option<&str>) -> String {
@@ -163,43 +156,19 @@ fn every(runs: u16) -> String {
     }
 }
 
-fn state(schedule: &Schedule) -> Cell {
-    let tone = match schedule.state {
-        ScheduleState::Ready | ScheduleState::Running => Tone::Good,
-        ScheduleState::Failed => Tone::Bad,
-        _ => Tone::Warn,
-    };
-    Cell::new(schedule.state.word(), tone)
-}
-
 fn table(schedules: &[Schedule]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::left("CRON"),
-        Column::optional("TIME ZONE"),
-        Column::left("TARGET"),
-        Column::optional("REMOTE"),
-        Column::left("KEEP"),
-        Column::left("STATE"),
-        Column::right("VOLUMES"),
-        Column::right("SNAPSHOTS"),
-        Column::left("NEXT RUN"),
-    ]);
-    for schedule in schedules {
-        table.row([
-            schedule.name.clone().into(),
-            schedule.cron.clone().into(),
-            schedule.time_zone.clone().unwrap_or_default().into(),
-            schedule.target.to_string().into(),
-            schedule.remote.clone().unwrap_or_default().into(),
-            schedule.describe_retention().into(),
-            state(schedule),
-            schedule.volumes.to_string().into(),
-            schedule.snapshots.to_string().into(),
-            next_run(schedule).into(),
-        ]);
+    table! { schedule in schedules;
+        "NAME" left => schedule.name.clone(),
+        "CRON" left => schedule.cron.clone(),
+        "TIME ZONE" optional => schedule.time_zone.clone().unwrap_or_default(),
+        "TARGET" left => schedule.target.to_string(),
+        "REMOTE" optional => schedule.remote.clone().unwrap_or_default(),
+        "KEEP" left => schedule.describe_retention(),
+        "STATE" left => Cell::state(&schedule.state),
+        "VOLUMES" right => schedule.volumes.to_string(),
+        "SNAPSHOTS" right => schedule.snapshots.to_string(),
+        "NEXT RUN" left => next_run(schedule),
     }
-    table
 }
 
 fn describe(schedule: &Schedule, width: Option<usize>) -> String {
@@ -215,7 +184,7 @@ fn describe(schedule: &Schedule, width: Option<usize>) -> String {
         .optional("Verify", &every(schedule.verify_every))
         .optional("Full backup", &every(schedule.full_every))
         .field("Keep", schedule.describe_retention())
-        .field("State", state(schedule))
+        .field("State", Cell::state(&schedule.state))
         .optional("Missed", schedule.missed.as_deref().unwrap_or_default())
         .field("Last run", time(schedule.last_run.as_deref()))
         .field("Next run", next_run(schedule))
@@ -225,18 +194,11 @@ fn describe(schedule: &Schedule, width: Option<usize>) -> String {
         return fields.render();
     }
     fields.field("Failed volumes", schedule.failed_volumes.to_string());
-    let mut failures = Table::new(&[
-        Column::left("VOLUME"),
-        Column::left("RUN"),
-        Column::left("REASON"),
-    ]);
-    for failure in &schedule.failures {
-        failures.row([
-            failure.volume.clone().into(),
-            short_time(&failure.run).into(),
-            failure.reason.clone().into(),
-        ]);
-    }
+    let failures = table! { failure in &schedule.failures;
+        "VOLUME" left => failure.volume.clone(),
+        "RUN" left => short_time(&failure.run),
+        "REASON" left => failure.reason.clone(),
+    };
     format!("{}\n{}", fields.render(), failures.render(width))
 }
 

@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _, ValueParser};
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use stor_api::calls::Call;
@@ -18,6 +19,8 @@ use crate::parse::{self, PropertyList};
 /// A kind of object whose options follow its table.
 pub(crate) trait Object {
     const KIND: Kind;
+    /// The settings that the command offers, if not all that have a flag.
+    const ONLY: &[&str] = &[];
 }
 
 /// The options of `create`.
@@ -37,6 +40,7 @@ impl<T: Object, const IS_NEW: bool> Settings<T, IS_NEW> {
         // A refusal of a later request would leave a new object behind.
         let excluded = if IS_NEW { Rule::Later } else { Rule::Fixed };
         let all = T::KIND.settings().iter();
+        let all = all.filter(|setting| T::ONLY.is_empty() || T::ONLY.contains(&setting.name));
         all.filter(move |setting| !setting.flag.is_empty() && setting.rule != excluded)
     }
 
@@ -57,7 +61,16 @@ impl<T: Object, const IS_NEW: bool> Settings<T, IS_NEW> {
 
     /// The requests that give the object `name` these settings.
     pub(crate) fn requests(&self, name: &str, current: Option<&Values>) -> Vec<Request> {
-        let mut wanted = current.cloned().unwrap_or_else(|| Values::new(T::KIND));
+        // Limits are sent together, so the others are repeated. A property that is not given stays.
+        let mut wanted = Values::new(T::KIND);
+        let repeated = T::KIND
+            .settings()
+            .iter()
+            .filter(|one| one.omitted == Omitted::Default && one.name != "properties");
+        wanted
+            .values
+            .extend(repeated.filter_map(|one| Some((one.name, current?.get(one.name).clone()))));
+        let current = current.map(|_| wanted.clone());
         let mut fields = Vec::from_iter(T::KIND.settings().first().filter(|_| IS_NEW));
         wanted.values.insert("name", name.into());
         for (setting, value) in &self.given {
@@ -66,10 +79,20 @@ impl<T: Object, const IS_NEW: bool> Settings<T, IS_NEW> {
         }
         let change = Change {
             wanted: &wanted,
-            current,
+            current: current.as_ref(),
             fields: &fields,
         };
-        change.requests(Map::new(), &Value::Null)
+        change.requests(Map::new())
+    }
+
+    /// Returns `request` with these settings.
+    pub(crate) fn fill<R: Serialize + DeserializeOwned>(&self, request: R) -> Result<R, Failure> {
+        let mut request = serde_json::to_value(request).unwrap_or_default();
+        if let Value::Object(fields) = &mut request {
+            let given = self.given.iter();
+            fields.extend(given.map(|(setting, value)| (setting.request_key().to_owned(), value.clone())));
+        }
+        serde_json::from_value(request).map_err(|error| Failure::new(Exit::Usage, error.to_string()))
     }
 
     /// The calls of [`Self::requests`], each of which returns the object.
@@ -118,7 +141,7 @@ fn argument(setting: &'static Setting, is_new: bool) -> Arg {
     let is_repeatable = matches!(setting.ty, Type::Set(_) | Type::Properties);
     let mut help = setting.help.to_owned();
     if is_repeatable {
-        help.push_str(if is_new {
+        help.push_str(if is_new || setting.name == "properties" {
             "; repeatable"
         } else {
             "; repeatable; replaces the present ones"
@@ -137,6 +160,7 @@ fn argument(setting: &'static Setting, is_new: bool) -> Arg {
         (Some(Kind::Volume), _) => argument.add(completion::volumes()),
         (Some(Kind::Class), _) => argument.add(completion::classes()),
         (Some(Kind::Remote), _) => argument.add(completion::remotes()),
+        (Some(Kind::Tenant), _) => argument.add(completion::tenants()),
         (_, "--pool") => argument.add(completion::pools()),
         _ => argument,
     };
@@ -153,6 +177,8 @@ fn argument(setting: &'static Setting, is_new: bool) -> Arg {
         (Type::Size | Type::VolumeSize, _) => "SIZE",
         (Type::SectorSize | Type::Rate, _) => "BYTES",
         (Type::Days, _) => "DAYS",
+        (Type::Factor, _) => "FACTOR",
+        (_, "endpoint") => "URL",
         (Type::Millis | Type::KeepDeleted, _) => "DURATION",
         (_, "spread" | "together") => "PROPERTY",
         (_, "cron") => "EXPRESSION",
@@ -175,8 +201,9 @@ fn parser(setting: &'static Setting, can_reset: bool) -> ValueParser {
         Type::Text => parse::existing(text.trim()).map(Value::from),
         Type::Set(check) => check(text.trim()).map(|item| json!([item])),
         ty => match ty.parse(text).map_err(|error| error.to_string())? {
-            // A ceiling without its unit would stall many volumes at once.
+            // Without its unit it would stall many volumes or backups at once. The plan warns about that of one volume.
             rate if matches!(ty, Type::Rate)
+                && setting.name != "bandwidth"
                 && matches!(text.trim().parse(), Ok(1..MIN_PLAUSIBLE_BANDWIDTH)) =>
             {
                 Err(format!(
@@ -209,9 +236,8 @@ impl<T: Object, const IS_NEW: bool> clap::Args for Settings<T, IS_NEW> {
             }));
         }
         let change = ArgGroup::new("change").args(arguments.iter().map(Arg::get_id));
-        command
-            .args(&arguments)
-            .group(change.required(!IS_NEW).multiple(true))
+        let change = (!IS_NEW).then(|| change.required(true).multiple(true));
+        command.args(&arguments).groups(change)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -233,7 +259,10 @@ impl<T: Object, const IS_NEW: bool> clap::FromArgMatches for Settings<T, IS_NEW>
                     .map(|lists| lists.filter_map(Value::as_array).flatten().cloned().collect()),
                 Type::Properties => matches
                     .get_many::<PropertyList>(setting.name)
-                    .map(|lists| parse::escaped_properties(lists.cloned().collect()))
+                    .map(|lists| match T::KIND {
+                        Kind::Volume => parse::properties(lists.cloned().collect()),
+                        _ => parse::escaped_properties(lists.cloned().collect()),
+                    })
                     .transpose()
                     .map_err(|failure| {
                         clap::Error::raw(clap::error::ErrorKind::ValueValidation, failure.title)

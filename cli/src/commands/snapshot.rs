@@ -4,7 +4,7 @@ use clap::Subcommand;
 use stor_api::client::Filter;
 use stor_api::objects::{
     Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotFreeze, SnapshotSpec, SnapshotState, SnapshotsSpec,
-    Volume, VolumeState,
+    Volume, VolumeState, word,
 };
 use stor_api::{calls, size};
 use stor_client::snapshot::{creation_progress, percent};
@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::existing::{IfExists, found};
-use crate::output::table::{Column, Fields, Table};
+use crate::output::table::{Fields, Table};
 use crate::output::{Done, width};
 use crate::parse;
 use crate::snapshot_name::{self, Name};
@@ -96,13 +96,7 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
                 Some(volume) => format!("volume {} has no snapshots", client.volume(volume).await?.name),
                 None => "no snapshots found; create one with `storctl snapshot create VOLUME`".to_owned(),
             };
-            let snapshots = client
-                .snapshots(&Filter {
-                    node: None,
-                    volume,
-                    tenant: None,
-                })
-                .await?;
+            let snapshots = client.snapshots(&Filter::new(None, volume)).await?;
             context.out.list(snapshots, &empty_message, table)
         }
         SnapshotVerb::Describe { snapshot } => {
@@ -158,10 +152,7 @@ async fn create(context: &Context, names: &[Name], freeze: bool, if_exists: IfEx
     for name in names {
         created.push(wait_until_ready(context, name).await?);
     }
-    let page = stor_api::objects::Page {
-        items: created,
-        next: None,
-    };
+    let page = stor_api::objects::Page::of(created);
     context.out.created(existing, &page, |page| {
         let line = |snapshot: &Snapshot| {
             let present = snapshot
@@ -255,40 +246,19 @@ async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
     })
 }
 
-fn state(snapshot: &Snapshot) -> &'static str {
-    match snapshot.state {
-        SnapshotState::Creating => "creating",
-        SnapshotState::Ready => "ready",
-        SnapshotState::Failed => "failed",
-        SnapshotState::Deleting => "deleting",
-    }
-}
-
 /// Formats the snapshot's state, with the percentage while data is being copied.
 fn state_with_progress(snapshot: &Snapshot) -> String {
     match creation_progress(snapshot) {
         (_, Some(percent)) if snapshot.state == SnapshotState::Creating => format!("copying {percent:.0}%"),
-        _ => state(snapshot).to_owned(),
-    }
-}
-
-fn copy_state(copy: &SnapshotCopy) -> &'static str {
-    match copy.state {
-        SnapshotCopyState::Creating => "creating",
-        SnapshotCopyState::Copying => "copying",
-        SnapshotCopyState::Present => "present",
-        SnapshotCopyState::Missing => "missing",
-        SnapshotCopyState::Failed => "failed",
-        SnapshotCopyState::Offline => "offline",
-        SnapshotCopyState::Deleting => "deleting",
+        _ => word(&snapshot.state).to_owned(),
     }
 }
 
 /// Formats the state of a snapshot replica, with the percentage while it is being copied or rebuilt.
 fn copy_state_with_progress(copy: &SnapshotCopy, size: u64) -> String {
     match copy.copied_bytes {
-        Some(done) => format!("{} {}%", copy_state(copy), percent(done, size)),
-        None => copy_state(copy).to_owned(),
+        Some(done) => format!("{} {}%", word(&copy.state), percent(done, size)),
+        None => word(&copy.state).to_owned(),
     }
 }
 
@@ -302,35 +272,21 @@ fn sum(snapshot: &Snapshot, size_of_copy: impl Fn(&SnapshotCopy) -> Option<u64>)
 }
 
 fn table(snapshots: &[Snapshot]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("VOLUME"),
-        Column::left("NAME"),
-        Column::right("SIZE"),
-        Column::left("STATE"),
-        Column::right("REPLICAS"),
-        Column::right("EXCLUSIVE"),
-        Column::right("REFERENCED"),
-        Column::left("CREATED"),
-        Column::optional("REASON"),
-    ]);
-    for snapshot in snapshots {
+    table! { snapshot in snapshots;
         let present = snapshot
             .copies
             .iter()
             .filter(|copy| copy.state == SnapshotCopyState::Present);
-        table.row([
-            snapshot.volume.clone().into(),
-            snapshot.name.clone().into(),
-            size::format(snapshot.size_bytes).into(),
-            state_with_progress(snapshot).into(),
-            format!("{}/{}", present.count(), snapshot.wanted_copies).into(),
-            sum(snapshot, |copy| copy.own_bytes).into(),
-            sum(snapshot, |copy| copy.allocated_bytes).into(),
-            short_time(&snapshot.created).into(),
-            snapshot.reason.clone().into(),
-        ]);
+        "VOLUME" left => snapshot.volume.clone(),
+        "NAME" left => snapshot.name.clone(),
+        "SIZE" right => size::format(snapshot.size_bytes),
+        "STATE" left => state_with_progress(snapshot),
+        "REPLICAS" right => format!("{}/{}", present.count(), snapshot.wanted_copies),
+        "EXCLUSIVE" right => sum(snapshot, |copy| copy.own_bytes),
+        "REFERENCED" right => sum(snapshot, |copy| copy.allocated_bytes),
+        "CREATED" left => short_time(&snapshot.created),
+        "REASON" optional => snapshot.reason.clone(),
     }
-    table
 }
 
 fn describe(snapshot: &Snapshot) -> String {
@@ -339,30 +295,20 @@ fn describe(snapshot: &Snapshot) -> String {
         .field("Snapshot", format!("{}@{}", snapshot.volume, snapshot.name))
         .field("Id", snapshot.id.as_str())
         .field("Size", size::format(snapshot.size_bytes))
-        .field("State", state(snapshot))
+        .field("State", word(&snapshot.state))
         .optional("Reason", &snapshot.reason)
         .optional("Freeze", snapshot.freeze.map_or("", SnapshotFreeze::describe))
         .field("Created", short_time(&snapshot.created))
         .field("Group", snapshot.group.as_str());
-    let mut table = Table::new(&[
-        Column::left("NODE"),
-        Column::left("POOL"),
-        Column::left("STATE"),
-        Column::right("EXCLUSIVE"),
-        Column::right("REFERENCED"),
-        Column::optional("REASON"),
-    ]);
     let format_size = |bytes: Option<u64>| bytes.map_or("-".to_owned(), size::format);
-    for copy in &snapshot.copies {
-        table.row([
-            copy.node.clone().into(),
-            copy.pool.clone().into(),
-            copy_state_with_progress(copy, snapshot.size_bytes).into(),
-            format_size(copy.own_bytes).into(),
-            format_size(copy.allocated_bytes).into(),
-            copy.reason.clone().into(),
-        ]);
-    }
+    let table = table! { copy in &snapshot.copies;
+        "NODE" left => copy.node.clone(),
+        "POOL" left => copy.pool.clone(),
+        "STATE" left => copy_state_with_progress(copy, snapshot.size_bytes),
+        "EXCLUSIVE" right => format_size(copy.own_bytes),
+        "REFERENCED" right => format_size(copy.allocated_bytes),
+        "REASON" optional => copy.reason.clone(),
+    };
     format!("{}\n{}", fields.render(), table.render(width()))
 }
 

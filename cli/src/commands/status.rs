@@ -7,10 +7,9 @@ use stor_api::objects::{Check, ControllerRole, Health, Severity, Status};
 use stor_api::size;
 use stor_input::text::printable;
 
-use crate::commands::controller::role;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::table::Tone;
+use crate::output::table::{Tone, paint};
 
 /// Runs `storctl status`.
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
@@ -36,9 +35,9 @@ fn render(status: &Status) -> String {
     line(&mut text, "id", &status.cluster_id);
     line(&mut text, "version", &status.version);
     let health = match status.health {
-        Health::Ok => Tone::Good.paint("HEALTH_OK"),
-        Health::Warn => Tone::Warn.paint("HEALTH_WARN"),
-        Health::Err => Tone::Bad.paint("HEALTH_ERR"),
+        Health::Ok => paint(Tone::Good, "HEALTH_OK"),
+        Health::Warn => paint(Tone::Warn, "HEALTH_WARN"),
+        Health::Err => paint(Tone::Bad, "HEALTH_ERR"),
     };
     line(&mut text, "health", &health);
     for check in &status.checks {
@@ -128,7 +127,7 @@ fn health_check(text: &mut String, check: &Check) {
     let pad = " ".repeat(4 + LABEL_WIDTH);
     text.extend([format!(
         "{pad}{} {}\n",
-        tone.paint(&check.code),
+        paint(tone, &check.code),
         printable(&check.message)
     )]);
     let total = check.objects.len();
@@ -156,7 +155,7 @@ fn online(online: u64, total: u64) -> String {
     }
     let nodes = if total == 1 { "node" } else { "nodes" };
     let tone = if online == total { Tone::Good } else { Tone::Bad };
-    tone.paint(&format!("{online} of {total} {nodes} online"))
+    paint(tone, &format!("{online} of {total} {nodes} online"))
 }
 
 fn controllers(status: &Status) -> String {
@@ -168,12 +167,12 @@ fn controllers(status: &Status) -> String {
         .map(|c| match (c.online, c.role) {
             (false, _) => format!("{} (offline)", c.name),
             (true, ControllerRole::Follower) => c.name.clone(),
-            (true, other) => format!("{} ({})", c.name, role(other)),
+            (true, other) => format!("{} ({})", c.name, stor_api::objects::word(&other)),
         })
         .collect();
     format!(
         "{}: {}",
-        tone.paint(&format!("{up} of {} online", all.len())),
+        paint(tone, &format!("{up} of {} online", all.len())),
         named.join(", ")
     )
 }
@@ -193,7 +192,7 @@ fn volumes(status: &Status) -> String {
                 "failed" | "suspended" => Tone::Bad,
                 _ => Tone::Warn,
             };
-            tone.paint(&format!("{count} {state}"))
+            paint(tone, &format!("{count} {state}"))
         })
         .collect();
     format!("{all}: {}", each.join(", "))

@@ -15,8 +15,8 @@ use crate::commands::{completion, token};
 use crate::context::Context;
 use crate::error::Failure;
 use crate::existing::IfExists;
-use crate::output::table::{Column, Fields, Table};
-use crate::output::{Done, Format};
+use crate::output::Format;
+use crate::output::table::{Fields, Table};
 use crate::parse;
 
 mod kubernetes;
@@ -143,11 +143,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
                 .out
                 .object(&tenant, |_| format!("tenant {name} updated\n"))
         }
-        TenantVerb::Delete { names } => {
-            context
-                .for_each(&names, async |context, name| delete(context, name).await)
-                .await
-        }
+        TenantVerb::Delete { names } => context.for_each(&names, delete).await,
         TenantVerb::Token {
             name,
             called,
@@ -193,10 +189,7 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
         &format!("storctl tenant delete {name}"),
     )?;
     request.send().await?;
-    context.out.done(
-        &Done::new("tenant", name, "deleted"),
-        &format!("tenant {name} deleted"),
-    )
+    context.out.report("tenant", name, "deleted")
 }
 
 async fn join_token(context: &Context, name: &str) -> Result<(), Failure> {
@@ -211,28 +204,16 @@ async fn join_token(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 fn table(tenants: &[Tenant]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::right("VOLUMES"),
-        Column::right("SIZE"),
-        Column::right("SNAPSHOTS"),
-        Column::right("NODES"),
-        Column::left("POOLS"),
-        Column::optional("I/O CEILING"),
-    ]);
-    for tenant in tenants {
+    table! { tenant in tenants;
         let [volumes, size, snapshots] = usage(tenant);
-        table.row([
-            tenant.name.clone().into(),
-            volumes.into(),
-            size.into(),
-            snapshots.into(),
-            tenant.nodes.to_string().into(),
-            pools(tenant).into(),
-            limits(tenant.ceiling).unwrap_or_default().into(),
-        ]);
+        "NAME" left => tenant.name.clone(),
+        "VOLUMES" right => volumes,
+        "SIZE" right => size,
+        "SNAPSHOTS" right => snapshots,
+        "NODES" right => tenant.nodes.to_string(),
+        "POOLS" left => pools(tenant),
+        "I/O CEILING" optional => limits(tenant.ceiling).unwrap_or_default(),
     }
-    table
 }
 
 /// Returns the usage of volumes, size and snapshots, each with its quota if there is one.
@@ -303,10 +284,10 @@ fn details(tenant: &Tenant, nodes: &[String], volumes: &[(String, u64)]) -> Stri
     if volumes.is_empty() {
         return fields.render();
     }
-    let mut table = Table::new(&[Column::left("VOLUME"), Column::right("SIZE")]);
-    for (name, bytes) in volumes {
-        table.row([name.clone().into(), size::format(*bytes).into()]);
-    }
+    let table = table! { (name, bytes) in volumes;
+        "VOLUME" left => name.clone(),
+        "SIZE" right => size::format(*bytes),
+    };
     format!("{}\n{}", fields.render(), table.render(None))
 }
 

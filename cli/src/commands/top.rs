@@ -54,27 +54,13 @@ fn render(report: &IoReport) -> String {
 }
 
 fn pools(loads: &[PoolLoad]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("POOL"),
-        Column::left("NODE"),
-        Column::right("QUEUE"),
-        Column::right("LATENCY"),
-        Column::left("SATURATED"),
-    ]);
-    for load in loads {
-        table.row([
-            load.name.as_str().into(),
-            load.node.as_str().into(),
-            format!("{:.1}", load.queue).into(),
-            latency(load.latency_seconds).into(),
-            if load.saturated {
-                Cell::new("yes", Tone::Bad)
-            } else {
-                "no".into()
-            },
-        ]);
+    table! { load in loads;
+        "POOL" left => load.name.as_str(),
+        "NODE" left => load.node.as_str(),
+        "QUEUE" right => format!("{:.1}", load.queue),
+        "LATENCY" right => latency(load.latency_seconds),
+        "SATURATED" left => if load.saturated { Cell::new("yes", Tone::Bad) } else { "no".into() },
     }
-    table
 }
 
 fn table(title: &'static str, entries: &[NamedIo]) -> Table {

@@ -14,8 +14,7 @@ use crate::commands::remote::access::{read_certificates, read_secret_file};
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::Failure;
-use crate::output::Done;
-use crate::output::table::{Cell, Column, Table, Tone};
+use crate::output::table::{Cell, Table, Tone};
 use crate::parse;
 
 /// Subcommands of `storctl webhook`.
@@ -83,11 +82,7 @@ pub(crate) async fn run(context: &Context, verb: WebhookVerb) -> Result<(), Fail
             table,
         ),
         WebhookVerb::Test { name } => test(context, &name).await,
-        WebhookVerb::Delete { names } => {
-            context
-                .for_each(&names, async |context, name| delete(context, name).await)
-                .await
-        }
+        WebhookVerb::Delete { names } => context.for_each(&names, delete).await,
     }
 }
 
@@ -148,25 +143,11 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
         .confirm_plan("Its receiver will get no more messages.", &command)
         .await?;
     request.send().await?;
-    context.out.done(
-        &Done::new("webhook", name, "deleted"),
-        &format!("webhook {name} deleted"),
-    )
+    context.out.report("webhook", name, "deleted")
 }
 
 fn table(webhooks: &[Webhook]) -> Table {
-    let mut table = Table::new(
-        &[
-            "NAME",
-            "RECEIVER",
-            "FORMAT",
-            "MIN SEVERITY",
-            "LAST DELIVERY",
-            "RESULT",
-        ]
-        .map(Column::left),
-    );
-    for webhook in webhooks {
+    table! { webhook in webhooks;
         let (time, result) = match &webhook.last_delivery {
             Some(last) => {
                 let tone = if last.delivered { Tone::Good } else { Tone::Bad };
@@ -174,14 +155,11 @@ fn table(webhooks: &[Webhook]) -> Table {
             }
             None => ("-".to_owned(), "-".into()),
         };
-        table.row([
-            webhook.name.as_str().into(),
-            webhook.origin.as_str().into(),
-            json!(webhook.format).as_str().unwrap_or_default().into(),
-            json!(webhook.min_severity).as_str().unwrap_or_default().into(),
-            time.into(),
-            result,
-        ]);
+        "NAME" left => webhook.name.as_str(),
+        "RECEIVER" left => webhook.origin.as_str(),
+        "FORMAT" left => json!(webhook.format).as_str().unwrap_or_default(),
+        "MIN SEVERITY" left => json!(webhook.min_severity).as_str().unwrap_or_default(),
+        "LAST DELIVERY" left => time,
+        "RESULT" left => result,
     }
-    table
 }

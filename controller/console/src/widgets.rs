@@ -5,6 +5,7 @@ use serde::Serialize;
 use stor_api::objects::{Controller, Event, Limits, PlacementVerdict};
 use stor_api::problem::Problem;
 use stor_api::size;
+use stor_client::tone::Tone;
 use stor_input::text::printable;
 
 use crate::api::encode;
@@ -15,16 +16,13 @@ pub(crate) fn word(state: &impl Serialize) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-/// The colour class of a state. An unknown state is a warning.
+/// The colour class of a state.
 pub(crate) fn tone(word: &str) -> &'static str {
-    match word {
-        "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" | "done"
-        | "serving" | "primary" | "standby" | "accepted" | "delivered" | "upgraded" => "good",
-        "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind" | "unavailable"
-        | "conflict" | "refused" => "bad",
-        "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending"
-        | "running" | "queued" | "promoting" | "demoting" | "rejoining" => "neutral",
-        _ => "warn",
+    match Tone::of(word) {
+        Tone::Good => "good",
+        Tone::Warn => "warn",
+        Tone::Bad => "bad",
+        Tone::Plain | Tone::Faint => "neutral",
     }
 }
 

@@ -7,9 +7,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stor_api::calls::{self, Call};
 use stor_api::objects::Annotation;
-use stor_api::problem::Problem;
 use stor_api::reads;
 use stor_client::goal::{GoalState, Poller, Unmet};
+use stor_client::transport::Transport;
 use stor_rest::in_process::{self as native, Api};
 
 use crate::reply::{Code, Error, Result};
@@ -52,43 +52,22 @@ pub(crate) struct Client {
     pub(crate) api: Api,
 }
 
+impl Transport for Client {
+    type Error = Error;
+
+    async fn find<T: Send>(&self, read: Call<T>) -> Result<Option<T>> {
+        match self.api.send(read).await {
+            Err(problem) if problem.code() == "not-found" => Ok(None),
+            result => Ok(Some(result?)),
+        }
+    }
+}
+
 impl Client {
     /// Verifies the caller, before anything else is done for it.
     pub(crate) async fn authenticate(api: Api) -> Result<Self> {
         api.send(reads::identity()).await?;
         Ok(Self { api })
-    }
-
-    pub(crate) async fn find<T>(&self, read: Call<T>) -> Result<Option<T>> {
-        match self.api.send(read).await {
-            Err(problem) if is_not_found(&problem) => Ok(None),
-            result => Ok(Some(result?)),
-        }
-    }
-
-    /// Waits until the object of `read` reaches a goal. LINSTOR replies when an operation has finished; the native API
-    /// earlier.
-    pub(crate) async fn wait_for<R, T>(
-        &self,
-        timeout: Duration,
-        read: Call<R>,
-        goal: impl Fn(Option<R>) -> GoalState<T>,
-    ) -> Result<std::result::Result<T, Unmet>> {
-        let mut poller = Poller::new(timeout);
-        loop {
-            let state = goal(self.find(read.clone()).await?);
-            if let Some(result) = poller.step(state).await.transpose() {
-                return Ok(result);
-            }
-        }
-    }
-
-    /// Deletes an object, unless it is already absent.
-    pub(crate) async fn delete<R>(&self, call: Call<R>) -> Result<()> {
-        match self.api.send(call).await {
-            Err(problem) if !is_not_found(&problem) => Err(problem.into()),
-            _ => Ok(()),
-        }
     }
 
     /// Reads all records of a kind, by name.
@@ -164,10 +143,6 @@ impl Client {
             .send(calls::set_annotation(T::KIND, name, record, keep, revision))
             .await
     }
-}
-
-fn is_not_found(problem: &Problem) -> bool {
-    problem.code() == "not-found"
 }
 
 /// The error for a wait that has ended without its goal. `what` names the operation.

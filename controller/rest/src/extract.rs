@@ -205,8 +205,8 @@ pub(super) struct ListParams {
     #[serde(default, deserialize_with = "flag")]
     #[param(value_type = bool, required = false)]
     pub(super) newest_first: bool,
-    /// Only for the list of volumes, which documents it.
-    #[param(ignore)]
+    /// Return only volumes without a backup of data from this period, such as `24h`. Omits standbys.
+    #[param(required = false)]
     pub(super) no_backup_within: Option<String>,
 }
 
@@ -220,7 +220,7 @@ impl ListParams {
 }
 
 /// Query of a request that takes no parameters. An unexpected parameter is rejected, not ignored.
-#[derive(Clone, Copy, Debug, Deserialize)]
+#[derive(Clone, Copy, Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NoParams {}
 
@@ -248,28 +248,44 @@ pub(super) fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D
     }
 }
 
-/// The arguments of a request without a body that changes the one object in its path.
-pub(super) struct ObjectChange {
-    pub(super) ctx: Context,
-    pub(super) name: String,
-    pub(super) options: MutationOptions,
-    /// The revision in `If-Match`.
-    pub(super) expect: Option<u64>,
+/// Defines an extractor of the request's [`Context`] and its other usual arguments.
+macro_rules! extractor {
+    ($(#[$doc:meta])* $name:ident$(<$path:ident>)?($($field:ty = $extractor:ty),*) $(, refusing $unknown:ty)?) => {
+        $(#[$doc])*
+        pub(super) struct $name$(<$path = String>)?(pub(super) Context, $(pub(super) $field),*);
+
+        impl<S: Send + Sync, $($path: DeserializeOwned + Send)?> FromRequestParts<S> for $name$(<$path>)? {
+            type Rejection = Failure;
+
+            async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
+                let ctx = parts.extensions.get().cloned().ok_or_else(Failure::internal)?;
+                let extracted = Self(ctx, $(<$extractor>::from_request_parts(parts, state).await?.0.into()),*);
+                $(<$unknown>::from_request_parts(parts, state).await?;)?
+                Ok(extracted)
+            }
+        }
+    };
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for ObjectChange {
-    type Rejection = Failure;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
-        Ok(Self {
-            ctx: parts.extensions.get().cloned().ok_or_else(Failure::internal)?,
-            name: PathParams::<String>::from_request_parts(parts, state).await?.0,
-            options: Params::<MutationOptions>::from_request_parts(parts, state)
-                .await?
-                .0,
-            expect: IfMatch::from_request_parts(parts, state).await?.0,
-        })
-    }
+extractor! {
+    /// A request without parameters.
+    Plain(), refusing Params<NoParams>
+}
+extractor! {
+    /// A request without parameters for the object in its path.
+    Named<P>(P = PathParams<P>), refusing Params<NoParams>
+}
+extractor! {
+    /// A request for a page of a list.
+    List(ListParams = Params<ListParams>)
+}
+extractor! {
+    /// A change that has no object in its path.
+    Mutation(Options = Params<MutationOptions>)
+}
+extractor! {
+    /// A change of the object in the path, with the revision in `If-Match`.
+    Change<P>(P = PathParams<P>, Options = Params<MutationOptions>, Option<u64> = IfMatch)
 }
 
 #[cfg(test)]

@@ -142,25 +142,21 @@ impl Api {
     }
 }
 
-/// The call to the operation with this ID, without a body. `names` are the variable segments of its path, in order.
-pub fn operation(id: &str, names: &[String]) -> Result<Call<()>> {
-    let unknown = || {
-        problem(
-            500,
-            format!("the API has no operation {id} for {} names", names.len()),
-        )
-    };
-    let operation = OPERATIONS.iter().find(|one| one.id == id).ok_or_else(unknown)?;
-    let mut names = names.iter().map(String::as_str);
+/// The call to the operation with this ID, without a body. `fill` gets each variable of its path, such as `{volume}`.
+pub fn operation(id: &str, mut fill: impl FnMut(&str) -> String) -> Result<Call<()>> {
+    let operation = OPERATIONS.iter().find(|one| one.id == id);
+    let operation = operation.ok_or_else(|| problem(500, format!("the API has no operation {id}")))?;
     let segments = operation.path.trim_start_matches("/api/v1/").split('/');
-    let segments = segments.map(|text| {
-        if text.starts_with('{') {
-            names.next()
-        } else {
-            Some(text)
-        }
-    });
-    let segments = segments.collect::<Option<Vec<_>>>().ok_or_else(unknown)?;
+    let filled: Vec<_> = segments
+        .map(|text| {
+            if text.starts_with('{') {
+                fill(text)
+            } else {
+                text.to_owned()
+            }
+        })
+        .collect();
+    let segments: Vec<_> = filled.iter().map(String::as_str).collect();
     Ok(Call::new(operation.method.clone(), &segments))
 }
 

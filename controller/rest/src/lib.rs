@@ -59,9 +59,8 @@ pub fn new_leader_proxy(cluster: Arc<Cluster>, runtime: Handle) -> LeaderProxy {
 
 /// Builds the router that handles requests on the leader.
 fn router(cluster: Arc<Cluster>, denials: DenialLog) -> Router {
-    let (router, _, operations) = leader_routes(None).into_parts();
-    let authorizer = authorize::Authorizer::new(Arc::clone(&cluster), denials, operations);
-    router
+    let authorizer = authorize::Authorizer::new(Arc::clone(&cluster), denials, &handlers::OPERATIONS);
+    routes::router(leader_routes())
         .route_layer(from_fn(changes::supervise))
         .route_layer(from_fn_with_state(authorizer, authorize::check))
         .route(
@@ -94,6 +93,5 @@ pub fn app(proxy: Arc<LeaderProxy>) -> Router {
 }
 
 fn entry_routes() -> Router<Arc<LeaderProxy>> {
-    let (routes, ..) = local_routes(None).into_parts();
-    routes.route(LEADER_PATHS, any(leader_proxy::proxy_request))
+    routes::router(local_routes()).route(LEADER_PATHS, any(leader_proxy::proxy_request))
 }

@@ -2,12 +2,12 @@
 
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use stor_api::objects::PlacementVerdict;
+use stor_api::objects::{PlacementVerdict, Plan};
 use stor_api::problem::{CONTENT_TYPE, Problem};
 use stor_catalogue::Rejected;
 use stor_catalogue::outcome::{Kind, Object};
 use stor_cluster::cluster::ClusterError;
-use stor_cluster::operations::{AttachObstacle, Explanation, OperationError};
+use stor_cluster::operations::{Explanation, OperationError};
 use stor_replication::volume_row::Rejection;
 
 /// Response extension that marks a request as denied by this controller.
@@ -52,7 +52,7 @@ const ATTACHED: &str = "attached";
 /// Maximum length of a title, in characters. A title may quote long input from the request.
 const MAX_TITLE_CHARS: usize = 500;
 
-/// The error response of a failed request.
+/// The response of a request that has failed, or that is a dry run.
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
     problem: Box<Problem>,
@@ -61,6 +61,8 @@ pub(super) struct Failure {
     missing: Option<Object>,
     /// The authenticated caller whose request was denied.
     actor: Option<String>,
+    /// The response in place of the problem.
+    plan: Option<Box<Plan>>,
 }
 
 impl Failure {
@@ -82,6 +84,16 @@ impl Failure {
             outcome: None,
             missing: None,
             actor: None,
+            plan: None,
+        }
+    }
+
+    /// Ends a dry run.
+    pub(super) fn planned(plan: Plan) -> Self {
+        let plan = Some(Box::new(plan));
+        Self {
+            plan,
+            ..Self::new(StatusCode::OK, "planned", "")
         }
     }
 
@@ -308,13 +320,10 @@ impl From<OperationError> for Failure {
         match error {
             OperationError::Invalid(explanation) => Self::invalid(explanation),
             OperationError::Malformed(explanation) => {
-                Self::invalid(explanation.title).remedy(explanation.remedy)
+                explained(StatusCode::UNPROCESSABLE_ENTITY, "invalid", explanation)
             }
             OperationError::Remote(explanation) => {
                 explained(StatusCode::UNPROCESSABLE_ENTITY, "remote", explanation)
-            }
-            OperationError::NameBusy(explanation) => {
-                explained(StatusCode::CONFLICT, stor_api::transfer::NAME_BUSY, explanation)
             }
             OperationError::Unavailable(explanation) => {
                 explained(StatusCode::SERVICE_UNAVAILABLE, "busy", explanation)
@@ -328,24 +337,7 @@ impl From<OperationError> for Failure {
             OperationError::NoPlacement(explanation, verdicts) => {
                 explained(StatusCode::UNPROCESSABLE_ENTITY, "no-placement", explanation).placement(verdicts)
             }
-            OperationError::AlreadyMoving(explanation) => {
-                explained(StatusCode::CONFLICT, "exists", explanation)
-            }
-            OperationError::LastReplica(explanation) => {
-                explained(StatusCode::CONFLICT, "not-ready", explanation)
-            }
-            OperationError::Conflict(explanation) => explained(StatusCode::CONFLICT, "state", explanation),
-            OperationError::Coded(code, explanation) => explained(StatusCode::CONFLICT, code, explanation),
-            OperationError::Attach(obstacle, explanation) => {
-                let code = match obstacle {
-                    AttachObstacle::NotReady => "not-ready",
-                    AttachObstacle::NodeOffline => "node-offline",
-                    AttachObstacle::Detaching => "detaching",
-                    AttachObstacle::Exclusive => ATTACHED,
-                    AttachObstacle::Contended => "busy",
-                };
-                explained(StatusCode::CONFLICT, code, explanation)
-            }
+            OperationError::Conflict(code, explanation) => explained(StatusCode::CONFLICT, code, explanation),
             OperationError::StaleCatalogue { volume, reason } => {
                 Self::stale_catalogue(&volume, &format!("Reason: {reason}."))
             }
@@ -501,6 +493,9 @@ impl From<Rejected> for Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
+        if let Some(plan) = self.plan {
+            return axum::Json(plan).into_response();
+        }
         let status = StatusCode::from_u16(self.problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN).then(|| Denied {
             actor: self.actor,

@@ -8,10 +8,10 @@ use serde::Serialize;
 use stor_api::objects::{Page, Plan};
 use stor_catalogue::{Action, Outcome};
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::{Done, Draft, submit};
+use stor_cluster::operations::{Done, Draft, Options, submit};
 use stor_raft::HttpResponse;
 
-use super::extract::{ListParams, MutationOptions};
+use super::extract::ListParams;
 use super::problem::Failure;
 
 pub(super) type HandlerResult = Result<Response, Failure>;
@@ -80,33 +80,22 @@ pub(super) fn plan(steps: Vec<String>) -> Response {
     dry_run(&Plan::new(steps, Vec::new()))
 }
 
-/// Returns the plan of a dry run, or else the response that `respond` builds.
-pub(super) async fn finish<F>(done: Done, respond: impl FnOnce(Outcome) -> F) -> HandlerResult
-where
-    F: Future<Output = HandlerResult>,
-{
+/// Returns the outcome of a change. A dry run ends here with its plan, so a handler cannot go on by mistake.
+pub(super) fn applied(done: Done) -> Result<Outcome, Failure> {
     match done {
-        Done::Planned(plan) => Ok(dry_run(&plan)),
-        Done::Applied(outcome) => respond(outcome).await,
+        Done::Planned(plan) => Err(Failure::planned(plan)),
+        Done::Applied(outcome) => Ok(outcome),
     }
 }
 
-/// Makes the change of one command, which `step` describes, and returns like [`finish`].
-pub(super) async fn change<F>(
+/// Makes the change of one command, which `step` describes, and returns like [`applied`].
+pub(super) async fn change(
     ctx: &Context,
-    options: MutationOptions,
+    options: Options,
     action: Action,
     step: String,
-    respond: impl FnOnce(Outcome) -> F,
-) -> HandlerResult
-where
-    F: Future<Output = HandlerResult>,
-{
-    finish(
-        submit(ctx, options.into(), Draft::new(action, vec![step])).await?,
-        respond,
-    )
-    .await
+) -> Result<Outcome, Failure> {
+    applied(submit(ctx, options, Draft::new(action, vec![step])).await?)
 }
 
 /// Converts a response from its forwarding format to an HTTP response.

@@ -22,11 +22,10 @@ fn paths<S>(router: &Router<S>) -> BTreeSet<String> {
 
 #[test]
 fn every_route_is_in_the_document() {
-    let (leader_router, ..) = leader_routes(None).into_parts();
-    let mut served = paths(&leader_router);
+    let mut served = paths(&crate::routes::router(leader_routes()));
     served.extend(paths(&entry_routes()));
     assert!(served.remove(LEADER_PATHS), "{served:?}");
-    let (document, _) = crate::handlers::openapi::generated();
-    let documented_paths: BTreeSet<String> = document.paths.paths.keys().cloned().collect();
+    let document = crate::openapi();
+    let documented_paths: BTreeSet<String> = document["paths"].as_object().unwrap().keys().cloned().collect();
     assert_eq!(served, documented_paths);
 }

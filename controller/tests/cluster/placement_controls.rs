@@ -4,7 +4,8 @@ use reqwest::StatusCode;
 use stor_api::calls;
 use stor_api::client::{Client, Error};
 use stor_api::objects::{
-    ClassChange, ClassSpec, ReplicaCountChange, ReplicaSpec, Volume, VolumeChange, VolumeSpec, VolumeState,
+    ClassChange, ClassSpec, LOCALITY_PROPERTY, Limits, ReplicaCountChange, ReplicaSpec, Volume, VolumeChange,
+    VolumeSpec, VolumeState,
 };
 use stor_api::problem::Problem;
 
@@ -275,16 +276,21 @@ async fn changed_class_reaches_a_volume_when_it_is_applied_again() {
     assert_eq!(client.volume("db1").await.unwrap().replicas.len(), 2);
     let apply = VolumeChange {
         class: Some("gold".into()),
+        limits: Some(Limits {
+            iops: Some(500),
+            bytes_per_second: None,
+        }),
         ..VolumeChange::default()
     };
-    assert_eq!(
-        client
-            .send(calls::change_volume("db1", &apply))
-            .await
-            .unwrap()
-            .replicas
-            .len(),
-        3
-    );
+    let before = client.volume("db1").await.unwrap();
+    let with_bad_property = VolumeChange {
+        properties: Some([(LOCALITY_PROPERTY.into(), "nowhere".into())].into()),
+        ..apply.clone()
+    };
+    let error = client.send(calls::change_volume("db1", &with_bad_property)).await;
+    assert_eq!(problem(&error.unwrap_err()).status, 422);
+    assert_eq!(client.volume("db1").await.unwrap().revision, before.revision);
+    let volume = client.send(calls::change_volume("db1", &apply)).await.unwrap();
+    assert_eq!((volume.replicas.len(), volume.limits.iops), (3, Some(500)));
     controllers.remove(0).running.stop().await;
 }

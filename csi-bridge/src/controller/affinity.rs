@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use stor_api::name;
 use stor_api::objects::Pool;
+use stor_api::reads;
 use tonic::Status;
 
 use super::Controller;
@@ -32,7 +33,7 @@ impl Controller {
         if parameters.replicas_on_different.is_empty() && parameters.replicas_on_same.is_empty() {
             return Ok(());
         }
-        let mut pools = self.client().pools().await.map_err(|error| status(&error))?;
+        let mut pools = self.all(reads::pools()).await?;
         pools.retain(|pool| parameters.allows(pool));
         pools.sort_by_key(|pool| std::cmp::Reverse(pool.room_bytes));
         let nodes: Vec<_> = pools.iter().map(|pool| &pool.node_properties).collect();

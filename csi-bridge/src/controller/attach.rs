@@ -8,6 +8,7 @@ use stor_api::client::Error;
 use stor_api::objects::{Attachment, AttachmentRole, AttachmentSpec, AttachmentState, NodeState};
 use stor_api::{calls, reads};
 use stor_client::attachment;
+use stor_client::transport::Transport as _;
 use stor_host::lock;
 use stor_proto::csi;
 use tokio::time::Instant;
@@ -16,7 +17,7 @@ use tonic::{Code, Status};
 use super::{Controller, names};
 use crate::fields::required;
 use crate::orchestrator;
-use crate::status_codes::{ignore_not_found, status};
+use crate::status_codes::status;
 use crate::volume_capability::Access;
 use crate::wait::Wait;
 
@@ -78,7 +79,7 @@ impl Controller {
         if let Some((reason, remedy)) = volume.attach_obstacle() {
             return Err(Status::failed_precondition(format!("{reason}; {remedy}")));
         }
-        self.client().node(node).await.map_err(|error| status(&error))?;
+        self.send(reads::node(node)).await?;
         let _guard = self.locks.try_lock(format!("volume {id} on node {node}"))?;
         if let Some(mount) = access
             .clone()
@@ -232,7 +233,7 @@ impl Controller {
     }
 
     async fn request_detach(&self, id: &str, node: &str, force: bool) -> Result<(), Status> {
-        ignore_not_found(self.client().send(calls::detach(id, node, force)).await)
+        self.delete(calls::detach(id, node, force)).await
     }
 }
 

@@ -9,8 +9,10 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use stor_api::calls;
-use stor_api::client::{Error, Filter};
+use stor_api::client::Filter;
 use stor_api::objects::{BackupJob, BackupJobState};
+use stor_api::reads;
+use stor_client::transport::Transport as _;
 use stor_host::lock;
 use tokio::time::Instant;
 use tonic::Status;
@@ -65,8 +67,7 @@ impl Controller {
             tenant: Some(self.tenant.clone()),
             ..Filter::default()
         };
-        let jobs = self.client().backup_jobs(&filter).await;
-        jobs.map_err(|error| status(&error))
+        self.all(reads::backup_jobs(&filter)).await
     }
 
     /// Fetches the current state of a job. Every error is retryable, because the job may still be running.
@@ -93,10 +94,7 @@ impl Controller {
         if job.state.is_finished() {
             return Ok(());
         }
-        match self.client().send(calls::cancel_backup_job(&job.id)).await {
-            Ok(_) | Err(Error::NotFound { .. }) => {}
-            Err(error) => return Err(status(&error)),
-        }
+        self.delete(calls::cancel_backup_job(&job.id)).await?;
         self.reported_failures.insert(job);
         Ok(())
     }

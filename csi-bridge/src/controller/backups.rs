@@ -10,6 +10,8 @@ use stor_api::client::Error;
 use stor_api::objects::{
     Backup, BackupJob, BackupJobKind, BackupJobState, BackupSpec, Snapshot, SnapshotSpec, SnapshotState,
 };
+use stor_api::reads;
+use stor_client::transport::Transport as _;
 use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::Status;
@@ -19,7 +21,7 @@ use super::backup_jobs::{progress, subject};
 use super::snapshots::{creation_time, to_csi_snapshot};
 use super::{Controller, names, parameters};
 use crate::fields::{required, signed};
-use crate::status_codes::{ignore_not_found, refusal_status, status};
+use crate::status_codes::{refusal_status, status};
 use crate::wait::Wait;
 
 impl Controller {
@@ -128,14 +130,13 @@ impl Controller {
 
     /// Describes a backup as not ready to use, if its local snapshot has been taken.
     async fn unfinished_backup(&self, id: BackupId<'_>) -> Result<Option<csi::Snapshot>, Status> {
-        match self.client().snapshot(id.volume, id.name).await {
-            Ok(snapshot) if snapshot.state == SnapshotState::Ready => Ok(Some(csi::Snapshot {
+        match self.find(reads::snapshot(id.volume, id.name)).await? {
+            Some(snapshot) if snapshot.state == SnapshotState::Ready => Ok(Some(csi::Snapshot {
                 snapshot_id: id.to_string(),
                 ready_to_use: false,
                 ..to_csi_snapshot(&snapshot)?
             })),
-            Ok(_) | Err(Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(status(&error)),
+            _ => Ok(None),
         }
     }
 
@@ -172,11 +173,8 @@ impl Controller {
         uploaded.sort();
         uploaded.pop();
         for (_, _, name) in uploaded {
-            ignore_not_found(
-                self.client()
-                    .send(calls::delete_snapshot(complete.volume, &name))
-                    .await,
-            )?;
+            self.delete(calls::delete_snapshot(complete.volume, &name))
+                .await?;
         }
         Ok(())
     }
@@ -191,11 +189,8 @@ impl Controller {
     /// Deletes the local snapshots of a deleted volume's backups, which would keep its data on disk.
     pub(super) async fn delete_local_snapshots(&self, volume: &str) -> Result<(), Status> {
         for snapshot in self.local_snapshots(volume).await? {
-            ignore_not_found(
-                self.client()
-                    .send(calls::delete_snapshot(volume, &snapshot.name))
-                    .await,
-            )?;
+            self.delete(calls::delete_snapshot(volume, &snapshot.name))
+                .await?;
         }
         Ok(())
     }
@@ -203,11 +198,8 @@ impl Controller {
     /// Fetches a backup even if it is unreadable. The backups in a remote that the tenant cannot see are
     /// absent.
     async fn describe(&self, id: BackupId<'_>) -> Result<Option<Backup>, Status> {
-        match self.client().describe_backup(id.of_tenant(&self.tenant)).await {
-            Ok(backup) => Ok(Some(backup)),
-            Err(Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(status(&error)),
-        }
+        self.find(reads::describe_backup(id.of_tenant(&self.tenant)))
+            .await
     }
 
     /// Fetches a complete backup.
@@ -240,22 +232,16 @@ impl Controller {
             self.cancel_job(&job).await?;
         }
         // The snapshot goes first, so that an unreachable remote does not keep its space in use.
-        ignore_not_found(
-            self.client()
-                .send(calls::delete_snapshot(id.volume, id.name))
-                .await,
-        )?;
+        self.delete(calls::delete_snapshot(id.volume, id.name)).await?;
         if self.describe(id).await?.is_none() {
             return Ok(());
         }
         match self
-            .client()
-            .send(calls::delete_backup(id.of_tenant(&self.tenant)))
-            .await
+            .find(calls::delete_backup(id.of_tenant(&self.tenant)))
+            .await?
         {
-            Ok(job) => self.wait_for_job(job, until).await,
-            Err(Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(status(&error)),
+            Some(job) => self.wait_for_job(job, until).await,
+            None => Ok(()),
         }
     }
 }

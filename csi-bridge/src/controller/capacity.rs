@@ -1,6 +1,7 @@
 //! The `GetCapacity` call: the capacity that is available for new volumes.
 
 use stor_api::objects::{Pool, PoolState};
+use stor_api::reads;
 use stor_api::size;
 use stor_proto::csi;
 use tonic::Status;
@@ -9,7 +10,6 @@ use super::Controller;
 use super::affinity::has_all;
 use super::parameters::Parameters;
 use crate::fields::{ZONE, signed};
-use crate::status_codes::status;
 
 impl Controller {
     /// Returns the capacity that can still be provisioned in the pools that match the parameters, limited by
@@ -21,7 +21,7 @@ impl Controller {
         let mut parameters = Parameters::of(&request.parameters)?;
         let class = self.resolve(&mut parameters).await?;
         let parameters = parameters.with_class_defaults(class);
-        let mut pools = self.client().pools().await.map_err(|error| status(&error))?;
+        let mut pools = self.all(reads::pools()).await?;
         pools.retain(|pool| {
             pool.state == PoolState::Ready
                 && parameters.allows(pool)
@@ -46,11 +46,7 @@ impl Controller {
             .fold((0_u64, 0), |all, one| {
                 (all.0.saturating_add(one.0), all.1.max(one.1))
             });
-        let tenant = self
-            .client()
-            .tenant(&self.tenant)
-            .await
-            .map_err(|error| status(&error))?;
+        let tenant = self.send(reads::tenant(&self.tenant)).await?;
         let remaining_quota = tenant
             .quota_bytes
             .map_or(u64::MAX, |quota| quota.saturating_sub(tenant.bytes));

@@ -1,12 +1,12 @@
 //! The Stor class of a StorageClass, and the other parameters whose meaning depends on the cluster.
 
-use stor_api::client::Error;
 use stor_api::objects::ClassSpec;
+use stor_api::reads;
+use stor_client::transport::Transport as _;
 use tonic::{Code, Status};
 
 use super::parameters::Parameters;
 use super::{Controller, names};
-use crate::status_codes::status;
 
 impl Controller {
     /// Completes the parameters from the state of the cluster, and returns their class.
@@ -33,12 +33,8 @@ impl Controller {
 
     /// Fetches a class. An unknown class is the caller's error (`INVALID_ARGUMENT`).
     pub(super) async fn class(&self, name: &str) -> Result<ClassSpec, Status> {
-        match self.client().class(name).await {
-            Ok(class) => Ok(class.spec),
-            Err(Error::NotFound { .. }) => Err(Status::invalid_argument(format!(
-                "Stor class {name:?} not found; list the classes with `storctl class list`"
-            ))),
-            Err(error) => Err(status(&error)),
-        }
+        let missing = format!("Stor class {name:?} not found; list the classes with `storctl class list`");
+        let class = self.find(reads::class(name)).await?;
+        Ok(class.ok_or_else(|| Status::invalid_argument(missing))?.spec)
     }
 }

@@ -8,11 +8,12 @@
 
 use std::collections::HashMap;
 
-use stor_api::calls::{self, Call};
+use stor_api::calls;
 use stor_api::client::Error;
 use stor_api::objects::{BackupJob, Limits, RestoreSpec, SnapshotState, Volume, VolumeChange, VolumeSpec};
 use stor_api::{name, reads};
 use stor_client::goal::GoalState;
+use stor_client::transport::Transport as _;
 use stor_client::volume::{self, Cloning};
 use stor_proto::csi;
 use stor_proto::csi::volume_content_source::Type as Source;
@@ -218,16 +219,6 @@ impl Controller {
         self.send(calls::create_volume(&request)).await.map(drop)
     }
 
-    /// Sends a call, and converts its error to a gRPC status.
-    pub(super) async fn send<R>(&self, call: Call<R>) -> Result<R, Status> {
-        self.client().send(call).await.map_err(|error| status(&error))
-    }
-
-    /// Reads an object that may not exist.
-    pub(super) async fn find<R>(&self, read: Call<R>) -> Result<Option<R>, Status> {
-        self.client().find(read).await.map_err(|error| status(&error))
-    }
-
     fn spec(&self, name: &str, bytes: u64, parameters: &Parameters, zone: Option<&String>) -> VolumeSpec {
         let pod_zone = zone.map(|zone| (ZONE.1.to_owned(), zone.clone()));
         let near = parameters.near.clone().or(pod_zone);
@@ -266,14 +257,9 @@ impl Controller {
 
     /// Waits until the clone exists.
     async fn wait_for_clone(&self, source: &str, name: &str, until: Instant) -> Result<(), Status> {
-        let (mut wait, temporary) = (Wait::new(until, format!("volume {name}")), name::of_clone(name));
+        let mut wait = Wait::new(until, format!("volume {name}"));
         loop {
-            let cloning = Cloning {
-                source,
-                name,
-                snapshot: self.find(reads::snapshot(source, &temporary)).await?,
-                volume: self.find(reads::volume(name)).await?,
-            };
+            let cloning = Cloning::read(self, source, name).await?;
             // A failure is final and leaves nothing behind.
             if wait
                 .step(cloning.placed(), Code::ResourceExhausted)
@@ -288,18 +274,16 @@ impl Controller {
     /// Applies the settings that the create request cannot carry: rate limits, and the other properties.
     async fn finish(&self, volume: &Volume, parameters: &Parameters, limits: Limits) -> Result<(), Status> {
         let missing = |(key, value): (&String, &String)| volume.properties.get(key) != Some(value);
-        if parameters.properties.iter().any(missing) {
-            let change = VolumeChange {
-                properties: Some(parameters.properties.clone()),
-                ..VolumeChange::default()
-            };
-            self.change(&volume.name, &change).await?;
-        }
-        if limits != Limits::default() && volume.limits != limits {
-            let change = VolumeChange {
-                limits: Some(limits),
-                ..VolumeChange::default()
-            };
+        let change = VolumeChange {
+            properties: parameters
+                .properties
+                .iter()
+                .any(missing)
+                .then(|| parameters.properties.clone()),
+            limits: Some(limits).filter(|limits| *limits != Limits::default() && *limits != volume.limits),
+            ..VolumeChange::default()
+        };
+        if change != VolumeChange::default() {
             self.change(&volume.name, &change).await?;
         }
         Ok(())

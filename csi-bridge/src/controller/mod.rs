@@ -35,7 +35,11 @@ mod volumes;
 
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
+use stor_api::calls::Call;
 use stor_api::client::Client;
+use stor_api::objects::Page;
+use stor_client::transport::Transport;
 use stor_proto::csi;
 use stor_proto::csi::controller_service_capability::rpc::Type;
 use tonic::{Request, Response, Status};
@@ -108,6 +112,24 @@ impl Controller {
     fn client(&self) -> Client {
         self.api.current()
     }
+
+    /// Sends a call, and converts its error to a gRPC status.
+    async fn send<R>(&self, call: Call<R>) -> Result<R, Status> {
+        self.client().send(call).await.map_err(|error| status(&error))
+    }
+
+    /// Like [`Self::send`], for all pages of a list.
+    async fn all<T: DeserializeOwned>(&self, list: Call<Page<T>>) -> Result<Vec<T>, Status> {
+        self.client().list(list).await.map_err(|error| status(&error))
+    }
+}
+
+impl Transport for Controller {
+    type Error = Status;
+
+    async fn find<R: Send>(&self, read: Call<R>) -> Result<Option<R>, Status> {
+        self.client().find(read).await.map_err(|error| status(&error))
+    }
 }
 
 impl Health for Controller {
@@ -143,7 +165,7 @@ impl csi::controller_server::Controller for Controller {
         &self,
         request: Request<csi::DeleteVolumeRequest>,
     ) -> Result<Response<csi::DeleteVolumeResponse>, Status> {
-        self.delete(required(&request.get_ref().volume_id, "volume_id")?)
+        self.delete_volume_named(required(&request.get_ref().volume_id, "volume_id")?)
             .await?;
         Ok(Response::new(csi::DeleteVolumeResponse {}))
     }

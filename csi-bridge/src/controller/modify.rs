@@ -16,32 +16,19 @@ impl Controller {
         // Validate all parameters before applying any of them.
         let attributes = Attributes::of(given, volume.limits)?;
         let _guard = self.locks.try_lock(format!("volume {id}"))?;
-        if let Some(class) = attributes.class {
-            self.class(&class).await?;
-            self.change_class(id, class).await?;
+        if let Some(class) = &attributes.class {
+            self.class(class).await?;
         }
-        if attributes.limits != volume.limits {
-            let change = VolumeChange {
-                limits: Some(attributes.limits),
-                ..VolumeChange::default()
-            };
-            self.change_and_warn(id, &change).await?;
-        }
-        Ok(())
-    }
-
-    /// Changes the class of a volume. Replicas that have to move do so online; this call does not wait for
-    /// them.
-    pub(super) async fn change_class(&self, id: &str, class: String) -> Result<(), Status> {
-        let change = VolumeChange {
-            class: Some(class),
+        // Replicas that a new class moves do so online; this call does not wait for them.
+        let change = &VolumeChange {
+            class: attributes.class,
+            limits: Some(attributes.limits).filter(|limits| *limits != volume.limits),
             ..VolumeChange::default()
         };
-        self.change_and_warn(id, &change).await
-    }
-
-    /// Kubernetes cannot ask anybody, so the consequences of a change go to the log.
-    async fn change_and_warn(&self, id: &str, change: &VolumeChange) -> Result<(), Status> {
+        if *change == VolumeChange::default() {
+            return Ok(());
+        }
+        // Kubernetes cannot ask anybody, so the consequences of a change go to the log.
         let plan = self
             .client()
             .send(calls::change_volume(id, change).dry_run())

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use serde::de::DeserializeOwned;
 use stor_api::kubernetes::{CLAIM, NAMESPACE, VOLUME};
 use stor_api::name::MAX_PROPERTY_VALUE;
 use stor_api::objects::{
     Checksums, ClassSpec, KEEP_DELETED_PROPERTY, LOCALITY_PROPERTY, Limits, Locality, Pool,
     SCHEDULE_PROPERTY, Volume,
 };
-use stor_api::size;
+use stor_client::settings::{Kind, Setting, Type};
 use stor_input::duration;
 use tonic::Status;
 
@@ -175,26 +176,13 @@ impl Parameters {
                 "spread" => parsed.spread = text(),
                 "together" => parsed.together = text(),
                 "mininsync" => parsed.min_in_sync = Some(count(name, value)?),
-                "sectorsize" => {
-                    parsed.sector_size = text()
-                        .as_deref()
-                        .map(size::parse_sector)
-                        .transpose()
-                        .map_err(Status::invalid_argument)?;
-                }
+                "sectorsize" | "checksums" | "locality" | "schedule" | "keepdeleted" if value.is_empty() => {}
+                "sectorsize" => parsed.sector_size = Some(typed(Type::SectorSize, name, value)?),
                 "encrypted" => parsed.encrypted |= switch(name, value)?,
-                "checksums" => {
-                    let invalid = |expected| {
-                        Status::invalid_argument(format!("invalid value for {name}: {value:?}; {expected}"))
-                    };
-                    parsed.checksums = text().map(|text| text.parse()).transpose().map_err(invalid)?;
-                }
+                "checksums" => parsed.checksums = Some(typed(Type::Switch, name, value)?),
                 "mkfsoptions" => parsed.mkfs_options = text(),
-                "locality" | "schedule" | "keepdeleted" if value.is_empty() => {}
                 "keepdeleted" => {
-                    let time = duration::keep_deleted(value).map_err(|error| {
-                        Status::invalid_argument(format!("invalid value for {name}: {error}"))
-                    })?;
+                    let time = typed(Type::KeepDeleted, name, value)?;
                     parsed
                         .properties
                         .insert(KEEP_DELETED_PROPERTY.to_owned(), duration::exact(time));
@@ -261,6 +249,12 @@ pub(super) fn words(list: &str) -> impl Iterator<Item = String> {
     words.filter(|word| !word.is_empty()).map(str::to_owned)
 }
 
+/// Parses a value as `storctl` and the console do.
+fn typed<T: DeserializeOwned>(ty: Type, name: &str, value: &str) -> Result<T, Status> {
+    let parsed = ty.parse(value).and_then(|json| Ok(serde_json::from_value(json)?));
+    parsed.map_err(|error| Status::invalid_argument(format!("invalid value for {name}: {value:?}; {error}")))
+}
+
 pub(super) fn switch(name: &str, value: &str) -> Result<bool, Status> {
     value.trim().to_ascii_lowercase().parse().map_err(|_| {
         Status::invalid_argument(format!(
@@ -270,17 +264,7 @@ pub(super) fn switch(name: &str, value: &str) -> Result<bool, Status> {
 }
 
 pub(super) fn count(name: &str, value: &str) -> Result<u8, Status> {
-    let invalid = || {
-        Status::invalid_argument(format!(
-            "invalid value for {name}: {value:?}; expected a number from 1 to 8"
-        ))
-    };
-    value
-        .trim()
-        .parse()
-        .ok()
-        .filter(|count| (1..=8).contains(count))
-        .ok_or_else(invalid)
+    typed(const { Kind::Volume.setting("replicas").ty }, name, value)
 }
 
 /// The parsed parameters of a VolumeAttributesClass.
@@ -300,25 +284,14 @@ impl Attributes {
             class: None,
         };
         for (name, value) in given.iter().collect::<BTreeMap<_, _>>() {
-            let invalid = |expected: &str| {
-                Status::invalid_argument(format!(
-                    "invalid value for {name}: {value:?}; expected {expected}"
-                ))
+            let limit = |setting: &Setting| {
+                typed(setting.ty, name, value).map(|limit: u64| (limit > 0).then_some(limit))
             };
             match name.as_str() {
-                "class" if value.is_empty() => return Err(invalid("the name of a Stor class")),
-                "class" => parsed.class = Some(value.clone()),
-                "iops" => {
-                    let limit: u64 = value
-                        .trim()
-                        .parse()
-                        .map_err(|_| invalid("a number of requests per second, or 0 for no limit"))?;
-                    parsed.limits.iops = (limit > 0).then_some(limit);
-                }
+                "class" => parsed.class = Some(object_name("class", value)?.to_owned()),
+                "iops" => parsed.limits.iops = limit(const { Kind::Volume.setting("iops") })?,
                 "bytesPerSecond" => {
-                    let limit = size::parse_rate(value)
-                        .map_err(|error| Status::invalid_argument(format!("{name}: {error}")))?;
-                    parsed.limits.bytes_per_second = (limit > 0).then_some(limit);
+                    parsed.limits.bytes_per_second = limit(const { Kind::Volume.setting("bandwidth") })?;
                 }
                 _ => {
                     return Err(Status::invalid_argument(format!(

@@ -5,6 +5,7 @@ use stor_api::client::Filter;
 use stor_api::objects::{Snapshot, SnapshotSpec, SnapshotState, SnapshotsSpec};
 use stor_api::{calls, reads};
 use stor_client::snapshot;
+use stor_client::transport::Transport as _;
 use stor_proto::csi;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -13,7 +14,7 @@ use super::backup_id::BackupId;
 use super::volumes::page;
 use super::{Controller, names, parameters};
 use crate::fields::{required, signed};
-use crate::status_codes::{ignore_not_found, refusal_status, status};
+use crate::status_codes::refusal_status;
 use crate::wait::Wait;
 
 impl Controller {
@@ -21,11 +22,7 @@ impl Controller {
     pub(super) async fn snapshot(&self, id: &str) -> Result<Snapshot, Status> {
         let absent = || Status::not_found(format!("snapshot {id} not found"));
         let (volume, name) = names::parse_snapshot_id(id).ok_or_else(absent)?;
-        let found = self
-            .client()
-            .snapshot(volume, name)
-            .await
-            .map_err(|error| status(&error))?;
+        let found = self.send(reads::snapshot(volume, name)).await?;
         match found.state {
             SnapshotState::Deleting => Err(absent()),
             SnapshotState::Creating | SnapshotState::Ready | SnapshotState::Failed => Ok(found),
@@ -40,11 +37,7 @@ impl Controller {
             tenant: Some(self.tenant.clone()),
             ..Filter::default()
         };
-        let mut found = self
-            .client()
-            .snapshots(&filter)
-            .await
-            .map_err(|error| status(&error))?;
+        let mut found = self.all(reads::snapshots(&filter)).await?;
         found.retain(|one| one.state != SnapshotState::Deleting);
         Ok(found)
     }
@@ -107,11 +100,13 @@ impl Controller {
         let begun = self.client().send(calls::create_snapshots(&spec)).await;
         begun.map_err(|error| refusal_status(&error))?;
         let (mut wait, mut created) = (Wait::new(until, format!("snapshot {id}")), Vec::new());
-        while let Some(SnapshotSpec { volume, name }) = spec.snapshots.get(created.len()) {
-            let found = self.find(reads::snapshot(volume, name)).await?;
-            let state = snapshot::ready(&names::snapshot_id(volume, name), found);
+        for SnapshotSpec { volume, name } in &spec.snapshots {
+            let ready = |found| snapshot::ready(&names::snapshot_id(volume, name), found);
             // A failure leaves nothing behind, and a retry with the same name creates the snapshot again.
-            created.extend(wait.step(state, Code::Internal).await?);
+            created.push(
+                wait.watch(self, reads::snapshot(volume, name), ready, Code::Internal)
+                    .await?,
+            );
         }
         Ok(created)
     }
@@ -136,7 +131,7 @@ impl Controller {
             return Ok(());
         };
         let _guard = self.locks.try_lock(format!("snapshot {name}"))?;
-        ignore_not_found(self.client().send(calls::delete_snapshot(volume, name)).await)
+        self.delete(calls::delete_snapshot(volume, name)).await
     }
 
     /// The `ListSnapshots` call. A backup is found only by its id, so that a listing does not depend on remotes.

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use stor_api::kubernetes::FILE_SYSTEM;
+use stor_api::reads;
 use tonic::Status;
 
 use super::Controller;
 use super::parameters::Parameters;
-use crate::status_codes::status;
 use crate::volume_capability::FILE_SYSTEMS;
 
 impl Controller {
@@ -17,8 +17,7 @@ impl Controller {
         volume: &str,
         parameters: &Parameters,
     ) -> Result<(), Status> {
-        let details = self.client().volume(volume).await;
-        let details = details.map_err(|error| status(&error))?;
+        let details = self.send(reads::volume(volume)).await?;
         check_source(details.encrypted, &details.properties, parameters)
     }
 }

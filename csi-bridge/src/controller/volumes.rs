@@ -6,6 +6,7 @@ use stor_api::client::Filter;
 use stor_api::objects::{Volume, VolumeChange, VolumeState};
 use stor_api::{calls, reads};
 use stor_client::goal::GoalState;
+use stor_client::transport::Transport as _;
 use stor_client::volume;
 use stor_proto::csi;
 use tokio::time::Instant;
@@ -16,7 +17,7 @@ use super::restore::latest_restore;
 use super::volume_size::bytes;
 use super::{Controller, names};
 use crate::fields::{required, signed};
-use crate::status_codes::{expansion_status, ignore_not_found, status};
+use crate::status_codes::expansion_status;
 use crate::volume_capability::Access;
 use crate::wait::Wait;
 
@@ -27,7 +28,7 @@ impl Controller {
         if !names::is_volume(id) {
             return Err(absent());
         }
-        let volume = self.client().volume(id).await.map_err(|error| status(&error))?;
+        let volume = self.send(reads::volume(id)).await?;
         if volume.state == VolumeState::Deleting {
             return Err(absent());
         }
@@ -35,8 +36,7 @@ impl Controller {
     }
 
     pub(super) async fn change(&self, name: &str, change: &VolumeChange) -> Result<Volume, Status> {
-        let changed = self.client().send(calls::change_volume(name, change)).await;
-        changed.map_err(|error| status(&error))
+        self.send(calls::change_volume(name, change)).await
     }
 
     pub(super) async fn grow(&self, name: &str, bytes: u64, until: Instant) -> Result<(), Status> {
@@ -58,12 +58,7 @@ impl Controller {
         goal: impl Fn(Option<Volume>) -> GoalState<T>,
     ) -> Result<T, Status> {
         let mut wait = Wait::new(until, format!("volume {name}"));
-        loop {
-            let state = goal(self.find(reads::volume(name)).await?);
-            if let Some(value) = wait.step(state, Code::Aborted).await? {
-                return Ok(value);
-            }
-        }
+        wait.watch(self, reads::volume(name), goal, Code::Aborted).await
     }
 
     pub(super) async fn expand(
@@ -105,7 +100,7 @@ impl Controller {
     /// Deletes a volume. The call succeeds as soon as the catalogue records the deletion; offline nodes
     /// remove their replicas when they reconnect. The volume's snapshots are kept, and its data stays on disk
     /// for as long as they exist. Its backups are kept too, but need no data on disk.
-    pub(super) async fn delete(&self, id: &str) -> Result<(), Status> {
+    pub(super) async fn delete_volume_named(&self, id: &str) -> Result<(), Status> {
         if !names::is_volume(id) {
             return Ok(());
         }
@@ -113,14 +108,14 @@ impl Controller {
         self.delete_locked(id).await
     }
 
-    /// Like [`Self::delete`], for a caller that holds the volume's lock.
+    /// Like [`Self::delete_volume_named`], for a caller that holds the volume's lock.
     pub(super) async fn delete_locked(&self, name: &str) -> Result<(), Status> {
         let jobs = self.jobs(None).await?;
         check_no_upload(&jobs, name)?;
         if let Some(restore) = latest_restore(&jobs, name) {
             self.cancel_job(restore).await?;
         }
-        ignore_not_found(self.client().send(calls::retire_volume(name)).await)?;
+        self.delete(calls::retire_volume(name)).await?;
         self.delete_local_snapshots(name).await
     }
 
@@ -128,14 +123,12 @@ impl Controller {
     /// `rejection` is final, so it is replaced while the volume exists. The caller holds the volume's lock.
     pub(super) async fn undo_creation(&self, name: &str, rejection: Status) -> Status {
         let undone = async {
-            let volume = self.client().volume(name).await;
+            let volume = self.find(reads::volume(name)).await?;
             self.delete_locked(name).await?;
             // It was never used, and every retry would add another to the trash.
             match volume {
-                Ok(volume) => {
-                    ignore_not_found(self.client().send(calls::purge_volume(&volume.id, false)).await)
-                }
-                Err(error) => ignore_not_found(Err(error)),
+                Some(volume) => self.delete(calls::purge_volume(&volume.id, false)).await,
+                None => Ok(()),
             }
         };
         match undone.await {
@@ -176,10 +169,7 @@ impl Controller {
             tenant: Some(self.tenant.clone()),
             ..Filter::default()
         };
-        self.client()
-            .volumes(&filter)
-            .await
-            .map_err(|error| status(&error))
+        self.all(reads::volumes(&filter)).await
     }
 }
 

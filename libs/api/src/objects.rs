@@ -81,6 +81,24 @@ pub use volume::{
 };
 pub use webhook::{Webhook, WebhookDelivery, WebhookFormat, WebhookSpec};
 
+/// The API's word for a state or a kind, such as `in-sync`.
+pub fn word(state: &impl Serialize) -> &'static str {
+    serde_variant::to_variant_name(state).unwrap_or_default()
+}
+
+macro_rules! words {
+    ($($name:ty),*) => {$(
+        impl $name {
+            /// Its [`word`].
+            pub fn word(self) -> &'static str {
+                word(&self)
+            }
+        }
+    )*};
+}
+
+words! { BackupJobKind, BackupJobState, ConsequenceKind, MirrorState, ScheduleState, TargetProtocol, TargetState, TokenRole }
+
 /// A page of a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Page<T> {
@@ -89,6 +107,13 @@ pub struct Page<T> {
     /// Pass as `?after=` to get the next page. Absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub next: Option<String>,
+}
+
+impl<T> Page<T> {
+    /// A whole list.
+    pub fn of(items: Vec<T>) -> Self {
+        Self { items, next: None }
+    }
 }
 
 /// Information about the leader's catalogue.

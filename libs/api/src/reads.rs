@@ -2,7 +2,7 @@
 //!
 //! The HTTP client has a method of the same name for each. That of a list reads every page.
 
-use crate::calls::{BackupRef, Call, Method};
+use crate::calls::{BackupRef, Call, Method, calls, get};
 use crate::{maintenance, objects};
 
 /// Filter for lists of events, volumes or replicas. A field that is `None` matches everything.
@@ -17,6 +17,12 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// Only objects on this node and of this volume, where those are given.
+    pub fn new(node: Option<String>, volume: Option<String>) -> Self {
+        let tenant = None;
+        Self { node, volume, tenant }
+    }
+
     /// Only objects on this node.
     pub fn node(name: &str) -> Self {
         Self {
@@ -39,10 +45,6 @@ impl Filter {
             .optional("volume", self.volume.as_deref())
             .optional("tenant", self.tenant.as_deref())
     }
-}
-
-fn get(segments: &[&str]) -> Call<()> {
-    Call::new(Method::GET, segments)
 }
 
 /// Passes every read to the macro `$define`: those of one object, and then the lists.
@@ -180,14 +182,8 @@ macro_rules! table {
 pub(crate) use table;
 
 macro_rules! constructors {
-    ({ $($(#[$doc:meta])* $name:ident($($arg:ident: $ty:ty),*) -> $object:ty = $call:expr;)* }
-     { $($(#[$list_doc:meta])* $list:ident($($list_arg:ident: $list_ty:ty),*) -> $item:ty = $list_call:expr;)* }) => {
-        $($(#[$doc])* pub fn $name($($arg: $ty),*) -> Call<$object> {
-            $call.returning()
-        })*
-        $($(#[$list_doc])* pub fn $list($($list_arg: $list_ty),*) -> Call<objects::Page<$item>> {
-            $list_call.returning()
-        })*
+    ({ $($objects:tt)* } { $($(#[$doc:meta])* $list:ident $arguments:tt -> $item:ty = $call:expr;)* }) => {
+        calls! { $($objects)* $($(#[$doc])* $list $arguments -> objects::Page<$item> = $call;)* }
     };
 }
 table!(constructors);

@@ -5,7 +5,10 @@
 use std::fmt;
 use std::time::Duration;
 
+use stor_api::calls::Call;
 use tokio::time::Instant;
+
+use crate::transport::Transport;
 
 /// The first pause between two polls. It is short because a create or an attach takes only tens of milliseconds.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -170,6 +173,21 @@ impl Poller {
             Ok(None)
         } else {
             Err(Unmet::TimedOut(status))
+        }
+    }
+
+    /// Reads an object until it reaches `goal`. The outer error is that of a read. Cancel-safe.
+    pub async fn watch<A: Transport, R: Send, T>(
+        &mut self,
+        api: &A,
+        read: Call<R>,
+        goal: impl Fn(Option<R>) -> GoalState<T>,
+    ) -> Result<Result<T, Unmet>, A::Error> {
+        loop {
+            let state = goal(api.find(read.clone()).await?);
+            if let Some(result) = self.step(state).await.transpose() {
+                return Ok(result);
+            }
         }
     }
 

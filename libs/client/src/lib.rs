@@ -11,4 +11,6 @@ pub mod goal;
 pub mod pool;
 pub mod settings;
 pub mod snapshot;
+pub mod tone;
+pub mod transport;
 pub mod volume;

@@ -1,9 +1,11 @@
 //! The goals of a volume: creation, cloning, resize and deletion.
 
 use stor_api::objects::{Replica, ReplicaState, Snapshot, SnapshotState, Volume, VolumeState};
+use stor_api::reads;
 
 use crate::goal::{Fault, GoalState};
 use crate::snapshot::creation_progress;
+use crate::transport::Transport;
 
 /// The volume, unless it was deleted during the wait.
 pub(crate) fn existing(name: &str, volume: Option<Volume>) -> GoalState<Volume> {
@@ -85,18 +87,29 @@ pub fn created_on_all_nodes(name: &str, volume: Option<Volume>) -> GoalState<Vol
 /// A clone, as far as it has got.
 #[derive(Clone, Debug)]
 pub struct Cloning<'a> {
-    /// The name of the volume that is cloned.
-    pub source: &'a str,
-    /// The name of the new volume.
-    pub name: &'a str,
-    /// The temporary snapshot, which holds the reason if cloning fails. Read it first, because it is deleted after the
-    /// volume has been created.
-    pub snapshot: Option<Snapshot>,
-    /// The new volume.
-    pub volume: Option<Volume>,
+    source: &'a str,
+    name: &'a str,
+    /// The temporary snapshot, which holds the reason if cloning fails.
+    snapshot: Option<Snapshot>,
+    volume: Option<Volume>,
 }
 
-impl Cloning<'_> {
+impl<'a> Cloning<'a> {
+    /// Reads how far the clone `name` of the volume `source` has got.
+    pub async fn read<A: Transport>(api: &A, source: &'a str, name: &'a str) -> Result<Self, A::Error> {
+        // The snapshot comes first, because it is deleted after the volume has been created.
+        let snapshot = api
+            .find(reads::snapshot(source, &stor_api::name::of_clone(name)))
+            .await?;
+        let volume = api.find(reads::volume(name)).await?;
+        Ok(Self {
+            source,
+            name,
+            snapshot,
+            volume,
+        })
+    }
+
     /// The new volume exists. Until then, a failure leaves nothing behind, which the CSI driver must tell Kubernetes.
     pub fn placed(self) -> GoalState<Volume> {
         // One that is being deleted is an earlier volume of that name.

@@ -245,6 +245,11 @@ impl Output {
     pub fn done(&self, done: &Done<'_>, text: &str) -> Result<(), Failure> {
         self.object(done, |_| format!("{text}\n"))
     }
+
+    /// Like [`Self::done`], with a text such as "volume db1 deleted".
+    pub fn report(&self, kind: &str, name: &str, result: &'static str) -> Result<(), Failure> {
+        self.done(&Done::new(kind, name, result), &format!("{kind} {name} {result}"))
+    }
 }
 
 /// The names of an object or of the items of a page, as other commands accept them. Returns `None` for objects

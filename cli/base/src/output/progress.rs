@@ -1,4 +1,4 @@
-//! Progress of a transfer on standard error: a bar on a terminal, otherwise occasional lines.
+//! Progress of an operation on standard error: a bar on a terminal, otherwise occasional lines.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const MIN_LINE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a line is printed although the status is the same.
 const MAX_LINE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The display of one transfer. The bar is removed when it is dropped.
+/// The display of one operation. The bar is removed when it is dropped.
 #[derive(Debug)]
 pub struct Progress {
     operation: String,
@@ -34,11 +34,21 @@ enum Display {
 }
 
 impl Progress {
+    /// The display of a transfer.
     pub fn new(format: Format, operation: &str) -> Self {
+        Self::styled(format, operation, "{spinner:.cyan} [{bar:20}] {elapsed} {msg}")
+    }
+
+    /// The display of a wait whose length is unknown.
+    pub fn spinner(format: Format, operation: &str) -> Self {
+        Self::styled(format, operation, "{spinner:.cyan} {msg} ({elapsed})")
+    }
+
+    fn styled(format: Format, operation: &str, template: &str) -> Self {
         let display = if format != Format::Table {
             Display::Hidden
         } else if std::io::stderr().is_terminal() {
-            let style = ProgressStyle::with_template("{spinner:.cyan} [{bar:20}] {elapsed} {msg}");
+            let style = ProgressStyle::with_template(template);
             let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
             let bar = ProgressBar::new(1).with_style(style.progress_chars("=> "));
             bar.enable_steady_tick(Duration::from_millis(100));
@@ -61,17 +71,19 @@ impl Progress {
 
     /// `total` is 0 while it is unknown.
     pub fn update(&mut self, done: u64, total: u64, status: &str) {
-        let amount = match total {
-            0 => String::new(),
-            _ => format!("{} of {}, ", size::format(done), size::format(total)),
-        };
-        let line = printable(&format!("{}: {amount}{status}", self.operation)).into_owned();
+        if let Display::Bar(bar) = &self.display {
+            bar.set_length(total.max(1));
+            bar.set_position(done.min(total));
+        }
+        let amount = (total > 0).then(|| format!(", {} of {}", size::format(done), size::format(total)));
+        self.show(status, &amount.unwrap_or_default());
+    }
+
+    /// Shows what the operation does. A change of the `amount` alone is rarely worth a line.
+    pub fn show(&mut self, status: &str, amount: &str) {
+        let line = printable(&format!("{}: {status}{amount}", self.operation)).into_owned();
         match &mut self.display {
-            Display::Bar(bar) => {
-                bar.set_length(total.max(1));
-                bar.set_position(done.min(total));
-                bar.set_message(line);
-            }
+            Display::Bar(bar) => bar.set_message(line),
             Display::Lines { shown, at } => {
                 let interval = if shown == status {
                     MAX_LINE_INTERVAL

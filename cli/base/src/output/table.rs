@@ -3,37 +3,25 @@
 
 use std::borrow::Cow;
 
+pub use stor_client::tone::Tone;
 use stor_input::text::printable;
 use tabled::builder::Builder;
 use tabled::settings::object::{Columns, Rows};
 use tabled::settings::{Alignment, Color, Padding, Style};
 
-/// The meaning of a cell's colour.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tone {
-    Plain,
-    Good,
-    Warn,
-    Bad,
-    Faint,
+fn color(tone: Tone) -> Option<Color> {
+    match tone {
+        Tone::Plain => None,
+        Tone::Good => Some(Color::FG_GREEN),
+        Tone::Warn => Some(Color::FG_YELLOW),
+        Tone::Bad => Some(Color::FG_RED),
+        Tone::Faint => Some(Color::FG_BRIGHT_BLACK),
+    }
 }
 
-impl Tone {
-    fn color(self) -> Option<Color> {
-        match self {
-            Self::Plain => None,
-            Self::Good => Some(Color::FG_GREEN),
-            Self::Warn => Some(Color::FG_YELLOW),
-            Self::Bad => Some(Color::FG_RED),
-            Self::Faint => Some(Color::FG_BRIGHT_BLACK),
-        }
-    }
-
-    /// Returns `text` in the colour of this tone.
-    pub fn paint(self, text: &str) -> String {
-        self.color()
-            .map_or_else(|| text.to_owned(), |color| color.colorize(text))
-    }
+/// Returns `text` in the colour of a tone.
+pub fn paint(tone: Tone, text: &str) -> String {
+    color(tone).map_or_else(|| text.to_owned(), |color| color.colorize(text))
 }
 
 /// A table cell: its text and colour.
@@ -44,6 +32,16 @@ pub struct Cell {
 }
 
 impl Cell {
+    /// A state of the API, in its colour.
+    pub fn state(state: &impl serde::Serialize) -> Self {
+        Self::word(stor_api::objects::word(state))
+    }
+
+    /// A word for a state, in its colour.
+    pub fn word(word: &str) -> Self {
+        Self::new(word, Tone::of(word))
+    }
+
     pub fn new(text: impl Into<String>, tone: Tone) -> Self {
         Self {
             text: text.into(),
@@ -116,6 +114,19 @@ const MINOR_COLUMNS: [&str; 36] = [
 fn wrap(text: &str, width: usize) -> Vec<Cow<'_, str>> {
     let options = textwrap::Options::new(width).break_words(false);
     textwrap::wrap(text, options.word_splitter(textwrap::WordSplitter::NoHyphenation))
+}
+
+/// Builds a [`Table`] with one row for each item. Each column has its title, its constructor of [`Column`] and its cell.
+#[macro_export]
+macro_rules! table {
+    ($item:pat in $items:expr; $(let $name:pat = $value:expr;)* $($title:literal $kind:ident => $cell:expr,)*) => {{
+        let mut table = $crate::output::table::Table::new(&[$($crate::output::table::Column::$kind($title)),*]);
+        for $item in $items {
+            $(let $name = $value;)*
+            table.row([$($cell.into()),*]);
+        }
+        table
+    }};
 }
 
 /// A table with a header row.
@@ -192,7 +203,7 @@ impl Table {
                 continue;
             };
             for part in wrap(&cell.text, width.saturating_sub(CONTINUATION_INDENT.len())) {
-                below.extend([CONTINUATION_INDENT, &cell.tone.paint(&part), "\n"]);
+                below.extend([CONTINUATION_INDENT, &paint(cell.tone, &part), "\n"]);
             }
         }
         below
@@ -271,7 +282,7 @@ impl Table {
                 if let Some(color) = row
                     .get(*index)
                     .filter(|c| !c.text.is_empty())
-                    .and_then(|c| c.tone.color())
+                    .and_then(|c| color(c.tone))
                 {
                     table.modify((line + 1, position), color);
                 }
@@ -323,10 +334,10 @@ impl Fields {
         for (name, value) in &self.fields {
             let label = format!("{name}:");
             let mut lines = value.text.lines().map(printable);
-            let first = value.tone.paint(&lines.next().unwrap_or_default());
+            let first = paint(value.tone, &lines.next().unwrap_or_default());
             text.extend([format!("{label:<width$} {first}\n")]);
             for line in lines {
-                text.extend([format!("{:<width$} {}\n", "", value.tone.paint(&line))]);
+                text.extend([format!("{:<width$} {}\n", "", paint(value.tone, &line))]);
             }
         }
         text

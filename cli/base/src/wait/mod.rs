@@ -1,10 +1,8 @@
 //! Waiting for asynchronous operations: polls the cluster until the operation completes or the command times
 //! out, with a spinner on a terminal.
 
-use std::io::IsTerminal as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
 use stor_api::calls::Call;
 use stor_api::client::Error;
 use stor_client::goal::Unmet;
@@ -13,7 +11,7 @@ pub use stor_client::goal::{GoalState, Poller};
 use crate::context::Context;
 use crate::duration::seconds;
 use crate::error::{Exit, Failure};
-use crate::output::{Format, note};
+use crate::output::progress::Progress;
 
 pub mod snapshot;
 pub mod volume;
@@ -28,18 +26,20 @@ pub async fn until<T>(
     operation: &str,
     mut poll: impl AsyncFnMut() -> Result<GoalState<T>, Failure>,
 ) -> Result<T, Failure> {
-    let mut display = ProgressDisplay::new(context, operation);
+    let mut display = Progress::spinner(context.out.format, operation);
     let shown = async || {
         let state = poll().await?;
         match &state {
-            GoalState::Pending(status, percent) => display.update(status, *percent),
-            GoalState::Failing(fault) => display.update(&fault.to_string(), None),
+            GoalState::Pending(status, percent) => {
+                display.show(status, &percent.map_or_default(|p| format!(" {p:.0} %")));
+            }
+            GoalState::Failing(fault) => display.show(&fault.to_string(), ""),
             GoalState::Done(_) | GoalState::Failed(_) => {}
         }
         Ok::<_, Failure>(state)
     };
     let result = Poller::ending_at(context.deadline).until(shown).await;
-    display.clear();
+    drop(display);
     result?.map_err(|unmet| match unmet {
         Unmet::Failed(fault) => fault.into(),
         Unmet::TimedOut(status) => {
@@ -87,57 +87,6 @@ pub async fn through_outage<T>(
             result => return result,
         }
     }
-}
-
-/// Progress output: a spinner on a terminal, otherwise plain lines.
-struct ProgressDisplay {
-    bar: Option<ProgressBar>,
-    plain: bool,
-    operation: String,
-    last: String,
-    since: Instant,
-}
-
-/// Operations that finish within this time print no progress lines.
-const PROGRESS_DELAY: Duration = Duration::from_millis(700);
-
-impl ProgressDisplay {
-    fn new(context: &Context, operation: &str) -> Self {
-        let human_readable = context.out.format == Format::Table;
-        let terminal = std::io::stderr().is_terminal();
-        Self {
-            bar: (human_readable && terminal).then(spinner),
-            plain: human_readable && !terminal,
-            operation: operation.to_owned(),
-            last: String::new(),
-            since: Instant::now(),
-        }
-    }
-
-    fn update(&mut self, status: &str, percent: Option<f64>) {
-        let percent = percent.map_or_default(|p| format!(" {p:.0} %"));
-        if let Some(bar) = &self.bar {
-            bar.set_message(format!("{}: {status}{percent}", self.operation));
-        } else if self.plain && self.last != status && self.since.elapsed() > PROGRESS_DELAY {
-            note(&format!("{}: {status}", self.operation));
-            status.clone_into(&mut self.last);
-        }
-    }
-
-    fn clear(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-    }
-}
-
-fn spinner() -> ProgressBar {
-    let bar = ProgressBar::new_spinner();
-    if let Ok(style) = ProgressStyle::with_template("{spinner:.cyan} {msg} ({elapsed})") {
-        bar.set_style(style);
-    }
-    bar.enable_steady_tick(Duration::from_millis(100));
-    bar
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use super::cluster::Cluster;
 use super::daemon::quoted;
 use super::topology::{CLIENT, POOL};
 use super::volumes;
-use crate::output::table::Tone;
+use crate::output::table::{Tone, paint};
 
 /// Maximum number of volumes listed. Further volumes are only counted.
 const MAX_LISTED_VOLUMES: usize = 10;
@@ -77,7 +77,7 @@ pub(crate) fn text(cluster_summary: &Summary) -> String {
     let Summary {
         dir, env, storctl, ..
     } = cluster_summary;
-    let title = Tone::Good.paint("Stor is up.");
+    let title = paint(Tone::Good, "Stor is up.");
     let mut text = format!("{title} It listens on loopback only and stores its data in {dir}\n\n");
     text.push_str(&row(
         "controllers",

@@ -1,10 +1,10 @@
 //! Tables and descriptions of backups and backup jobs.
 
-use stor_api::objects::{Backup, BackupJob, BackupJobKind, BackupJobState};
+use stor_api::objects::{Backup, BackupJob, BackupJobKind};
 use stor_api::size;
 
 use crate::duration::short_time;
-use crate::output::table::{Cell, Column, Fields, Table, Tone};
+use crate::output::table::{Cell, Fields, Table, Tone};
 
 fn or_empty(value: Option<&String>) -> &str {
     value.map_or("", String::as_str)
@@ -18,19 +18,7 @@ pub(super) fn table(backups: &[Backup]) -> Table {
     let shows_cluster = clusters
         .next()
         .is_some_and(|first| clusters.any(|id| id != first));
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::optional("TENANT"),
-        Column::right("SIZE"),
-        Column::right("DATA"),
-        Column::right("UPLOADED"),
-        Column::left("CREATED"),
-        Column::optional("PURGED AFTER"),
-        Column::optional("SCHEDULE"),
-        Column::optional("CLUSTER"),
-        Column::optional("ERROR"),
-    ]);
-    for backup in backups {
+    table! { backup in backups;
         let known = |text: String| {
             Cell::from(if backup.error.is_some() {
                 "-".to_owned()
@@ -38,26 +26,23 @@ pub(super) fn table(backups: &[Backup]) -> Table {
                 text
             })
         };
-        table.row([
-            format!("{}@{}", backup.volume, backup.name).into(),
-            or_empty(backup.tenant.as_ref()).into(),
-            known(size::format(backup.size_bytes)),
-            known(size::format(backup.data_bytes)),
-            known(size::format(backup.uploaded_bytes)),
-            known(short_time(&backup.created)),
-            backup.expires.as_deref().map_or_default(short_time).into(),
-            or_empty(backup.schedule.as_ref()).into(),
-            or_empty(shows_cluster.then_some(&backup.cluster_id)).into(),
-            Cell::new(
-                backup
-                    .damage
-                    .as_ref()
-                    .map_or(or_empty(backup.error.as_ref()), |_| "damaged"),
-                Tone::Bad,
-            ),
-        ]);
+        "NAME" left => format!("{}@{}", backup.volume, backup.name),
+        "TENANT" optional => or_empty(backup.tenant.as_ref()),
+        "SIZE" right => known(size::format(backup.size_bytes)),
+        "DATA" right => known(size::format(backup.data_bytes)),
+        "UPLOADED" right => known(size::format(backup.uploaded_bytes)),
+        "CREATED" left => known(short_time(&backup.created)),
+        "PURGED AFTER" optional => backup.expires.as_deref().map_or_default(short_time),
+        "SCHEDULE" optional => or_empty(backup.schedule.as_ref()),
+        "CLUSTER" optional => or_empty(shows_cluster.then_some(&backup.cluster_id)),
+        "ERROR" optional => Cell::new(
+            backup
+                .damage
+                .as_ref()
+                .map_or(or_empty(backup.error.as_ref()), |_| "damaged"),
+            Tone::Bad,
+        ),
     }
-    table
 }
 
 pub(super) fn describe(backup: &Backup) -> String {
@@ -117,15 +102,6 @@ pub(super) fn operation(job: &BackupJob) -> String {
     format!("{noun} of {}", subject(job))
 }
 
-fn state(job: &BackupJob) -> Cell {
-    let tone = match job.state {
-        BackupJobState::Done => Tone::Good,
-        BackupJobState::Failed => Tone::Bad,
-        _ => Tone::Warn,
-    };
-    Cell::new(job.state.word(), tone)
-}
-
 fn progress(job: &BackupJob) -> String {
     if job.state.is_finished() || job.total_bytes == 0 {
         return String::new();
@@ -135,29 +111,16 @@ fn progress(job: &BackupJob) -> String {
 }
 
 pub(super) fn job_table(jobs: &[BackupJob]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("ID"),
-        Column::left("KIND"),
-        Column::left("BACKUP"),
-        Column::left("REMOTE"),
-        Column::left("STATE"),
-        Column::optional("PROGRESS"),
-        Column::left("CREATED"),
-        Column::optional("REASON"),
-    ]);
-    for job in jobs {
-        table.row([
-            job.id.clone().into(),
-            job.kind.word().into(),
-            subject(job).into(),
-            job.remote.clone().into(),
-            state(job),
-            progress(job).into(),
-            short_time(&job.created).into(),
-            or_empty(job.reason.as_ref()).into(),
-        ]);
+    table! { job in jobs;
+        "ID" left => job.id.clone(),
+        "KIND" left => job.kind.word(),
+        "BACKUP" left => subject(job),
+        "REMOTE" left => job.remote.clone(),
+        "STATE" left => Cell::state(&job.state),
+        "PROGRESS" optional => progress(job),
+        "CREATED" left => short_time(&job.created),
+        "REASON" optional => or_empty(job.reason.as_ref()),
     }
-    table
 }
 
 pub(super) fn describe_job(job: &BackupJob) -> String {
@@ -168,7 +131,7 @@ pub(super) fn describe_job(job: &BackupJob) -> String {
         .field("Remote", job.remote.as_str())
         .optional("Tenant", or_empty(job.tenant.as_ref()))
         .optional("Schedule", or_empty(job.schedule.as_ref()))
-        .field("State", state(job))
+        .field("State", Cell::state(&job.state))
         .optional("Reason", or_empty(job.reason.as_ref()))
         .optional(
             "Warning",

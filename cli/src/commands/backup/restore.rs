@@ -22,7 +22,7 @@ pub(crate) struct RestoreArgs {
     name: Option<String>,
     /// Detached volume to overwrite; only the differences are downloaded, and a snapshot keeps its content
     #[arg(long, group = "destination", value_name = "EXISTING", add = completion::volumes(), value_parser = parse::existing,
-        conflicts_with_all = ["size", "class", "replicas", "pool", "tag", "spread", "together", "min_in_sync", "if_exists"])]
+        conflicts_with_all = ["size", "class", "replicas", "pool", "tags", "spread", "together", "min_in_sync", "if_exists"])]
     into: Option<String>,
     #[command(flatten)]
     copy: volume::CopyArgs,
@@ -35,7 +35,7 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
     let OneBackup { backup, location } = &args.source;
     let remote = select_remote(context, location.remote.as_deref()).await?;
     let existing = volume::check_existing(context, &name, args.copy.if_exists.of_copy()).await?;
-    let spec = args.copy.request(name);
+    let spec = args.copy.request(name)?;
     let reference = location.of(&remote, backup);
     let job = context.send(calls::restore_backup(reference, &spec)).await?;
     // A restore that is still running does copy the data.

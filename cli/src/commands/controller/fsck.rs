@@ -6,7 +6,7 @@ use stor_api::objects::Check;
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::table::{Column, Table};
+use crate::output::table::Table;
 
 /// Delay before the second check, which filters out transient differences. Nodes report their full state once
 /// per second.
@@ -37,17 +37,9 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
 }
 
 fn table(found: &[Check]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("CODE"),
-        Column::left("DIFFERENCE"),
-        Column::left("REMEDY"),
-    ]);
-    for check in found {
-        table.row([
-            check.code.clone().into(),
-            check.message.clone().into(),
-            check.remedy.clone().into(),
-        ]);
+    table! { check in found;
+        "CODE" left => check.code.clone(),
+        "DIFFERENCE" left => check.message.clone(),
+        "REMEDY" left => check.remedy.clone(),
     }
-    table
 }

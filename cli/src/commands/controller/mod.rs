@@ -8,7 +8,7 @@ use crate::commands::{completion, join_token};
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::Done;
-use crate::output::table::{Cell, Column, Table, Tone};
+use crate::output::table::{Cell, Table, Tone};
 use crate::parse;
 use crate::wait::{self, GoalState};
 
@@ -143,38 +143,16 @@ fn removal_prompt(name: &str, all: &[Controller]) -> String {
     text
 }
 
-pub(crate) fn role(role: ControllerRole) -> &'static str {
-    match role {
-        ControllerRole::Leader => "leader",
-        ControllerRole::Follower => "follower",
-        ControllerRole::Learner => "learner",
-    }
-}
-
 fn table(controllers: &[Controller]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::left("ROLE"),
-        Column::left("STATE"),
-        Column::right("LAG"),
-        Column::left("API"),
-        Column::left("PEER"),
-    ]);
-    for controller in controllers {
+    table! { controller in controllers;
         let tone = if controller.online { Tone::Good } else { Tone::Bad };
-        table.row([
-            controller.name.clone().into(),
-            role(controller.role).into(),
-            Cell::new(controller.state_name(), tone),
-            controller
-                .lag
-                .map_or_else(|| "-".to_owned(), |lag| lag.to_string())
-                .into(),
-            controller.api_address.clone().into(),
-            controller.peer_address.clone().into(),
-        ]);
+        "NAME" left => controller.name.clone(),
+        "ROLE" left => stor_api::objects::word(&controller.role),
+        "STATE" left => Cell::new(controller.state_name(), tone),
+        "LAG" right => controller.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
+        "API" left => controller.api_address.clone(),
+        "PEER" left => controller.peer_address.clone(),
     }
-    table
 }
 
 #[cfg(test)]

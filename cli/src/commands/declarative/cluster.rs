@@ -10,7 +10,7 @@ use stor_client::settings::{Kind, Values, at, entries};
 
 use super::object::{Object, Objects, all, inherited};
 use crate::context::Context;
-use crate::error::{Exit, Failure};
+use crate::error::Failure;
 
 const LINSTOR: &str = "managed through LINSTOR's API";
 
@@ -18,13 +18,6 @@ pub(super) async fn read(context: &Context) -> Result<Objects, Failure> {
     let mut objects = Objects::new();
     for kind in Kind::ALL {
         for item in context.client.list(kind.list()).await? {
-            if kind == Kind::Volume && at(&item, "rules").is_null() {
-                return Err(Failure::new(
-                    Exit::Conflict,
-                    "the controller does not report the placement rules of volumes",
-                )
-                .help("upgrade the controllers"));
-            }
             let object = convert(kind, &item);
             objects.insert(object.key(), object);
         }

@@ -104,9 +104,7 @@ pub(super) async fn prepare(
                     request,
                     is_unplanned: false,
                 };
-                prepared.push(Vec::from_iter(
-                    change.requests(&plan.result, secrets).into_iter().map(step),
-                ));
+                prepared.push(Vec::from_iter(change.requests(secrets).into_iter().map(step)));
             }
             Err(error) => errors.push(error),
         }

@@ -122,14 +122,14 @@ fn differs(field: &Setting, wanted: &Object, current: Option<&Object>) -> bool {
 }
 
 impl Change<'_> {
-    /// The API requests, in order. `result` is the cluster after all changes.
-    pub(super) fn requests(&self, result: &Objects, secrets: Map<String, Value>) -> Vec<Request> {
+    /// The API requests, in order.
+    pub(super) fn requests(&self, secrets: Map<String, Value>) -> Vec<Request> {
         let change = settings::Change {
             wanted: self.wanted,
             current: self.current.map(|current| &current.settings),
             fields: &self.fields,
         };
-        change.requests(secrets, &inherited(result, self.wanted, "replicas"))
+        change.requests(secrets)
     }
 
     pub(super) fn has(&self, name: &str) -> bool {

@@ -173,8 +173,8 @@ fn a_minimum_goes_with_the_replicas_of_a_new_class() {
     );
     let current = objects(CLUSTER);
     let plan = plan_of(&wanted, &current);
-    let requests = plan.changes[1].requests(&plan.result, Map::new());
-    assert_eq!(requests[1].body, json!({"replicas": 3, "min_in_sync": 3}));
+    let requests = plan.changes[1].requests(Map::new());
+    assert_eq!(requests[0].body, json!({"class": "c", "min_in_sync": 3}));
 }
 
 #[test]

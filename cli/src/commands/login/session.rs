@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::output::Done;
-use crate::output::table::{Column, Table};
+use crate::output::table::Table;
 use crate::parse;
 
 /// Subcommands of `storctl session`.
@@ -51,26 +51,13 @@ pub(crate) async fn run(context: &Context, verb: SessionVerb) -> Result<(), Fail
 }
 
 fn table(sessions: &[Session]) -> Table {
-    let mut table =
-        Table::new(&["ID", "USER", "ROLE", "TENANT", "KIND", "CREATED", "EXPIRES"].map(Column::left));
-    for one in sessions {
-        let (tenant, created, expires) = (
-            one.tenant.as_deref().unwrap_or("-"),
-            short_time(&one.created),
-            short_time(&one.expires_at),
-        );
-        table.row(
-            [
-                one.id.as_str(),
-                &one.label(),
-                &one.role,
-                tenant,
-                &one.kind,
-                &created,
-                &expires,
-            ]
-            .map(Into::into),
-        );
+    table! { session in sessions;
+        "ID" left => session.id.clone(),
+        "USER" left => session.label(),
+        "ROLE" left => session.role.clone(),
+        "TENANT" left => session.tenant.as_deref().unwrap_or("-"),
+        "KIND" left => session.kind.clone(),
+        "CREATED" left => short_time(&session.created),
+        "EXPIRES" left => short_time(&session.expires_at),
     }
-    table
 }

@@ -40,7 +40,7 @@ pub(super) async fn create(
         wait::finish(context, &wait::CREATION, &mut items).await?;
     }
     items.iter().for_each(render::warn);
-    context.out.object(&Page { items, next: None }, |page| {
+    context.out.object(&Page::of(items), |page| {
         let outcomes: String = page.items.iter().map(render::outcome).collect();
         format!(
             "{outcomes}group {} is followed; later members get standbys too\n",

@@ -155,11 +155,7 @@ pub(crate) async fn run(context: &Context, verb: MirrorVerb) -> Result<(), Failu
         MirrorVerb::Delete {
             group: Some(name), ..
         } => group::delete(context, &name).await,
-        MirrorVerb::Delete { names, .. } => {
-            context
-                .for_each(&names, async |context, name| delete(context, name).await)
-                .await
-        }
+        MirrorVerb::Delete { names, .. } => context.for_each(&names, delete).await,
     }
 }
 

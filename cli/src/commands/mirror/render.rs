@@ -9,15 +9,14 @@ use stor_input::text::printable;
 
 use crate::duration::{age, ago, seconds, short_time};
 use crate::output::note;
-use crate::output::table::{Cell, Column, Fields, Table, Tone};
+use crate::output::table::{Cell, Fields, Table, Tone};
 
 fn state(mirror: &Mirror) -> Cell {
     let word = mirror.state.word();
     match mirror.state {
         _ if mirror.conflict.is_some() => Cell::new(format!("{word}, conflict"), Tone::Bad),
         _ if mirror.behind => Cell::new(format!("{word}, behind"), Tone::Warn),
-        MirrorState::Standby | MirrorState::Primary => Cell::new(word, Tone::Good),
-        _ => Cell::new(word, Tone::Warn),
+        _ => Cell::word(word),
     }
 }
 
@@ -39,62 +38,32 @@ fn applied(mirror: &Mirror) -> Option<String> {
 }
 
 pub(super) fn table(mirrors: &[Mirror]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::left("STATE"),
-        Column::left("DATA FROM"),
-        Column::right("SIZE"),
-        Column::left("REMOTE"),
-        Column::left("SOURCE"),
-        Column::optional("TENANT"),
-        Column::optional("GROUP"),
-        Column::optional("REASON"),
-    ]);
-    for mirror in mirrors {
+    table! { mirror in mirrors;
         let time = mirror.data_time.as_ref().filter(|_| !has_own_data(mirror));
         let age = time.and_then(|time| age(time, Timestamp::now()));
         let reason = mirror.conflict.as_deref().or(mirror.reason.as_deref());
-        table.row([
-            mirror.name.clone().into(),
-            state(mirror),
-            age.as_deref().unwrap_or("-").into(),
-            size::format(mirror.size_bytes).into(),
-            mirror.remote.clone().into(),
-            mirror.source.clone().into(),
-            mirror.tenant.clone().unwrap_or_default().into(),
-            mirror.group.clone().unwrap_or_default().into(),
-            reason.unwrap_or_default().into(),
-        ]);
+        "NAME" left => mirror.name.clone(),
+        "STATE" left => state(mirror),
+        "DATA FROM" left => age.as_deref().unwrap_or("-"),
+        "SIZE" right => size::format(mirror.size_bytes),
+        "REMOTE" left => mirror.remote.clone(),
+        "SOURCE" left => mirror.source.clone(),
+        "TENANT" optional => mirror.tenant.clone().unwrap_or_default(),
+        "GROUP" optional => mirror.group.clone().unwrap_or_default(),
+        "REASON" optional => reason.unwrap_or_default(),
     }
-    table
 }
 
 pub(super) fn group_table(groups: &[MirrorGroup]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::optional("PRIMARY"),
-        Column::left("REMOTE"),
-        Column::left("MEMBERS"),
-        Column::left("NEW MEMBERS"),
-        Column::optional("DIFFERENCES"),
-    ]);
-    for group in groups {
-        let members: Vec<_> = group.members.iter().map(|one| one.name.as_str()).collect();
-        table.row([
-            group.name.clone().into(),
-            group.primary_cluster_name.clone().unwrap_or_default().into(),
-            group.remote.clone().into(),
-            members.join(", ").into(),
-            if group.creates_standbys {
-                "mirrored"
-            } else {
-                "reported"
-            }
-            .into(),
-            Cell::new(group.differences.join("; "), Tone::Warn),
-        ]);
+    table! { group in groups;
+        let members = Vec::from_iter(group.members.iter().map(|one| one.name.as_str()));
+        "NAME" left => group.name.clone(),
+        "PRIMARY" optional => group.primary_cluster_name.clone().unwrap_or_default(),
+        "REMOTE" left => group.remote.clone(),
+        "MEMBERS" left => members.join(", "),
+        "NEW MEMBERS" left => if group.creates_standbys { "mirrored" } else { "reported" },
+        "DIFFERENCES" optional => Cell::new(group.differences.join("; "), Tone::Warn),
     }
-    table
 }
 
 pub(super) fn describe(mirror: &Mirror) -> String {

@@ -122,7 +122,7 @@ async fn send(
     }
     wait::finish(context, transition, &mut items).await?;
     items.iter().for_each(render::warn);
-    context.out.object(&Page { items, next: None }, |page| {
+    context.out.object(&Page::of(items), |page| {
         let outcomes: String = page.items.iter().map(render::outcome).collect();
         if transition.end != MirrorState::Primary {
             return outcomes;

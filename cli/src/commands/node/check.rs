@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::duration::seconds;
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
-use crate::output::table::{Cell, Column, Table, Tone};
+use crate::output::table::{Cell, Column, Table, Tone, paint};
 use crate::output::{Output, width};
 use crate::parse;
 
@@ -164,7 +164,7 @@ fn report(out: &Output, checks: Vec<NodeCheck>) -> Result<(), Failure> {
 }
 
 fn print(out: &Output, items: Vec<NodeCheck>) -> Result<(), Failure> {
-    out.object(&Page { items, next: None }, |page| {
+    out.object(&Page::of(items), |page| {
         table(&page.items).render(width()) + &remedies(&page.items)
     })
 }
@@ -220,7 +220,7 @@ fn remedies(checks: &[NodeCheck]) -> String {
     let paragraphs = all.iter().map(|((result, check, remedy), nodes)| {
         let ((result, tone), nodes) = (label(result.0), some_of(nodes));
         let heading = format!("{} on {}", printable(check), printable(&nodes));
-        format!("\n{}: {heading}\n  {}\n", tone.paint(result), printable(remedy))
+        format!("\n{}: {heading}\n  {}\n", paint(tone, result), printable(remedy))
     });
     paragraphs.collect()
 }

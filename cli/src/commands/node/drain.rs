@@ -67,11 +67,7 @@ fn confirmation_prompt(name: &str, steps: &[String]) -> String {
 
 async fn wait_until_evacuated(context: &Context, name: &str, mode: Evacuation) -> Result<(), Failure> {
     let result = wait::until(context, &format!("evacuation of node {name}"), || async {
-        let filter = Filter {
-            node: Some(name.to_owned()),
-            volume: None,
-            tenant: None,
-        };
+        let filter = Filter::node(name);
         let remaining = context.client.replicas(&filter).await?;
         if !remaining.is_empty() {
             return Ok(GoalState::Pending(describe_remaining_replicas(&remaining), None));

@@ -19,8 +19,8 @@ use crate::context::Context;
 use crate::duration::ago;
 use crate::error::Failure;
 use crate::existing::IfExists;
-use crate::output::table::{Cell, Column, Fields, Table, Tone};
-use crate::output::{Done, Format, width};
+use crate::output::table::{Cell, Fields, Table, Tone};
+use crate::output::{Format, width};
 use crate::parse;
 
 /// Subcommands of `storctl node`.
@@ -147,11 +147,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
         ),
         NodeVerb::Describe { name } => {
             let node = client.node(&name).await?;
-            let filter = Filter {
-                node: Some(name),
-                volume: None,
-                tenant: None,
-            };
+            let filter = Filter::node(&name);
             let pending_cleanup = tombstones(client, &filter).await?;
             context.out.object(&node, |node| {
                 let mut text = describe(node, jiff::Timestamp::now());
@@ -179,11 +175,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
         NodeVerb::Uncordon(args) => cordon::set_cordoned(context, args, false).await,
         NodeVerb::Drain { name } => drain::evacuate(context, &name, drain::Evacuation::Drain).await,
         NodeVerb::Lost { name } => drain::evacuate(context, &name, drain::Evacuation::Lost).await,
-        NodeVerb::Undrain { names } => {
-            context
-                .for_each(&names, async |context, name| undrain(context, name).await)
-                .await
-        }
+        NodeVerb::Undrain { names } => context.for_each(&names, undrain).await,
         NodeVerb::Token { name } => join_token::create(context, MemberRole::Node, name).await,
         NodeVerb::Delete { names, force } => {
             context
@@ -201,10 +193,7 @@ async fn undrain(context: &Context, name: &str) -> Result<(), Failure> {
 
 async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failure> {
     context.send(calls::delete_node(name, force)).await?;
-    context.out.done(
-        &Done::new("node", name, "deleted"),
-        &format!("node {name} deleted"),
-    )
+    context.out.report("node", name, "deleted")
 }
 
 async fn set(context: &Context, name: &str, update: &NodeChange) -> Result<(), Failure> {
@@ -286,26 +275,10 @@ fn port(address: &str) -> Option<u16> {
     address::host_and_port(address).ok()?.1
 }
 
-fn kind(kind: NodeKind) -> &'static str {
-    match kind {
-        NodeKind::Storage => "storage",
-        NodeKind::Diskless => "diskless",
-    }
-}
-
-fn state(node: &Node) -> Cell {
-    let tone = match node.state {
-        NodeState::Online => Tone::Good,
-        NodeState::Offline => Tone::Bad,
-        NodeState::New => Tone::Warn,
-    };
-    Cell::new(node.state_name(), tone)
-}
-
 /// Formats the node's state, including whether it is cordoned, draining or lost.
 fn state_with_evacuation(node: &Node) -> Cell {
     let evacuation = match (node.cordoned, node.leaving) {
-        (false, None) => return state(node),
+        (false, None) => return Cell::word(node.state_name()),
         (false, Some(NodeLeaving::Drain)) => "draining",
         (false, Some(NodeLeaving::Lost)) => "lost",
         (true, None) => "cordoned",
@@ -331,34 +304,22 @@ fn transports(node: &Node) -> String {
 }
 
 fn table(nodes: &[Node]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::left("KIND"),
-        Column::left("STATE"),
-        Column::left("ADDRESS"),
-        Column::optional("TRANSPORTS"),
-        Column::optional("VERSION"),
-        Column::optional("PROPERTIES"),
-    ]);
-    for node in nodes {
-        table.row([
-            node.name.clone().into(),
-            kind(node.kind).into(),
-            state_with_evacuation(node),
-            node.address.clone().into(),
-            transports(node).into(),
-            node.version.clone().unwrap_or_default().into(),
-            properties(node).into(),
-        ]);
+    table! { node in nodes;
+        "NAME" left => node.name.clone(),
+        "KIND" left => stor_api::objects::word(&node.kind),
+        "STATE" left => state_with_evacuation(node),
+        "ADDRESS" left => node.address.clone(),
+        "TRANSPORTS" optional => transports(node),
+        "VERSION" optional => node.version.clone().unwrap_or_default(),
+        "PROPERTIES" optional => properties(node),
     }
-    table
 }
 
 fn describe(node: &Node, now: jiff::Timestamp) -> String {
     let mut fields = Fields::default();
     fields
         .field("Name", node.name.as_str())
-        .field("Kind", kind(node.kind))
+        .field("Kind", stor_api::objects::word(&node.kind))
         .field("State", state_with_evacuation(node))
         .field("Address", node.address.as_str())
         .optional("Replica server", node.data_address.as_deref().unwrap_or_default())
@@ -381,23 +342,16 @@ fn describe(node: &Node, now: jiff::Timestamp) -> String {
         );
     let mut text = fields.render();
     if !node.transports.is_empty() {
-        let mut table = Table::new(&[
-            Column::left("TRANSPORT"),
-            Column::left("USABLE"),
-            Column::optional("REMEDY"),
-        ]);
-        for transport in &node.transports {
+        let table = table! { transport in &node.transports;
             let usable = if transport.available {
                 Cell::new("yes", Tone::Good)
             } else {
                 Cell::new("no", Tone::Warn)
             };
-            table.row([
-                transport.name.clone().into(),
-                usable,
-                transport.remedy.clone().into(),
-            ]);
-        }
+            "TRANSPORT" left => transport.name.clone(),
+            "USABLE" left => usable,
+            "REMEDY" optional => transport.remedy.clone(),
+        };
         text.extend([format!("\n{}", table.render(width()))]);
     }
     text

@@ -10,16 +10,12 @@ use stor_api::{calls, size};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::note;
-use crate::output::table::{Column, Table};
+use crate::output::table::Table;
 use crate::wait::{self, GoalState};
 
 /// Lists the orphans, or removes them if `remove` is set.
 pub(super) async fn run(context: &Context, node: Option<String>, remove: bool) -> Result<(), Failure> {
-    let filter = Filter {
-        node: node.clone(),
-        volume: None,
-        tenant: None,
-    };
+    let filter = Filter::new(node.clone(), None);
     let pools = context.client.pools().await?;
     let unchecked: Vec<String> = pools
         .iter()
@@ -163,21 +159,11 @@ fn require_all_checked(unchecked: &[String]) -> Result<(), Failure> {
 }
 
 fn table(orphans: &[Orphan]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NODE"),
-        Column::left("POOL"),
-        Column::left("NAME"),
-        Column::right("SIZE"),
-        Column::left("DESCRIPTION"),
-    ]);
-    for orphan in orphans {
-        table.row([
-            orphan.node.clone().into(),
-            orphan.pool.clone().into(),
-            orphan.name.clone().into(),
-            size::format(orphan.bytes).into(),
-            orphan.what.clone().into(),
-        ]);
+    table! { orphan in orphans;
+        "NODE" left => orphan.node.clone(),
+        "POOL" left => orphan.pool.clone(),
+        "NAME" left => orphan.name.clone(),
+        "SIZE" right => size::format(orphan.bytes),
+        "DESCRIPTION" left => orphan.what.clone(),
     }
-    table
 }

@@ -11,11 +11,7 @@ use crate::error::{Exit, Failure};
 /// Creates a pool for each mount point under `dir`, with all other settings taken from `template`. Pools that
 /// already exist count as success.
 pub(super) async fn run(context: &Context, dir: &str, template: &PoolSpec) -> Result<(), Failure> {
-    let filter = Filter {
-        node: Some(template.node.clone()),
-        volume: None,
-        tenant: None,
-    };
+    let filter = Filter::node(&template.node);
     let mounts = context.client.mounts(&filter).await?;
     let specs: Vec<PoolSpec> = mounts
         .iter()
@@ -64,10 +60,7 @@ pub(super) async fn run(context: &Context, dir: &str, template: &PoolSpec) -> Re
         }
     }
     if !created.is_empty() {
-        let page = Page {
-            items: created,
-            next: None,
-        };
+        let page = Page::of(created);
         context
             .out
             .object(&page, |page| table(&page.items).render(None))?;

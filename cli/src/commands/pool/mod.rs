@@ -11,15 +11,21 @@ use clap::{Args, Subcommand};
 use stor_api::client::Error;
 use stor_api::objects::{Pool, PoolChange, PoolSpec, PoolState};
 use stor_api::{calls, size};
+use stor_client::settings::Kind;
 
 use crate::commands::completion;
+use crate::commands::settings::{ChangedSettings, NewSettings, Object};
 use crate::context::Context;
 use crate::duration::rounded;
 use crate::error::{Exit, Failure};
 use crate::output::Done;
-use crate::output::table::{Cell, Column, Fields, Table, Tone};
+use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::parse;
 use crate::wait::{self, GoalState};
+
+impl Object for Pool {
+    const KIND: Kind = Kind::Pool;
+}
 
 /// Subcommands of `storctl pool`.
 #[derive(Debug, Subcommand)]
@@ -37,12 +43,8 @@ pub(crate) enum PoolVerb {
         all_nodes: bool,
         #[command(flatten)]
         backing: Backing,
-        /// Tag that volumes can require, such as nvme; repeatable
-        #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
-        tag: Vec<String>,
-        /// Maximum ratio of provisioned size to pool capacity [default: 20]
-        #[arg(long, value_name = "FACTOR", value_parser = parse::overprovision)]
-        overprovision: Option<f64>,
+        #[command(flatten)]
+        settings: NewSettings<Pool>,
     },
     /// List pools, one row per node
     List,
@@ -63,15 +65,8 @@ pub(crate) enum PoolVerb {
         /// Node that has the pool
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: String,
-        /// New tag; replaces all existing tags; repeatable
-        #[arg(long, value_delimiter = ',', value_parser = parse::tag, conflicts_with = "no_tags")]
-        tag: Vec<String>,
-        /// Remove all tags
-        #[arg(long)]
-        no_tags: bool,
-        /// Maximum ratio of provisioned size to pool capacity
-        #[arg(long, value_name = "FACTOR", value_parser = parse::overprovision)]
-        overprovision: Option<f64>,
+        #[command(flatten)]
+        settings: ChangedSettings<Pool>,
     },
     /// Find orphaned data in pools: replicas, snapshots and other leftovers that are not in the catalogue
     Check {
@@ -143,22 +138,18 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
             node,
             all_nodes: _,
             backing,
-            tag,
-            overprovision,
+            settings,
         } => {
             let discover = backing.discover;
-            let spec = PoolSpec {
+            let spec = settings.fill(PoolSpec {
                 name: name.unwrap_or_default(),
-                node: String::new(),
                 dir: backing.dir.unwrap_or_default(),
                 lvm_thin: backing.lvm_thin.unwrap_or_default(),
                 devices: backing.device,
                 adopt: backing.adopt,
                 wipe: backing.wipe,
-                shown: Vec::new(),
-                tags: tag,
-                overprovision: overprovision.unwrap_or(0.0),
-            };
+                ..PoolSpec::default()
+            })?;
             several_nodes::run(context, &spec, &node, discover.as_deref()).await
         }
         PoolVerb::List => context.out.list(
@@ -184,23 +175,17 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
                 return Err(Failure::new(Exit::NotFound, format!("pool {name} not found"))
                     .help("list the pools with `storctl pool list`"));
             }
-            let page = stor_api::objects::Page {
-                items: pools,
-                next: None,
-            };
+            let page = stor_api::objects::Page::of(pools);
             context.out.object(&page, |p| {
                 p.items.iter().map(describe).collect::<Vec<_>>().join("\n")
             })
         }
-        PoolVerb::Set {
-            name,
-            node,
-            tag,
-            no_tags,
-            overprovision,
-        } => {
-            let tags = (no_tags || !tag.is_empty()).then_some(tag);
-            set(context, &name, &node, &PoolChange { tags, overprovision }).await
+        PoolVerb::Set { name, node, settings } => {
+            let change = settings.fill(PoolChange::default())?;
+            let pool = context.send(calls::change_pool(&name, &node, &change)).await?;
+            context
+                .out
+                .object(&pool, |_| format!("pool {name} on {node} updated\n"))
         }
         PoolVerb::Check { node, remove } => check::run(context, node, remove).await,
         PoolVerb::ClearErrors { name, node } => clear_errors(context, &name, &node).await,
@@ -294,18 +279,6 @@ async fn handle_failed_pool(context: &Context, pool: &Pool, is_new: bool) -> Fai
     }
 }
 
-async fn set(context: &Context, name: &str, node: &str, change: &PoolChange) -> Result<(), Failure> {
-    if change.tags.is_none() && change.overprovision.is_none() {
-        return Err(
-            Failure::new(Exit::Usage, "no change specified").help("use --tag, --no-tags or --overprovision")
-        );
-    }
-    let pool = context.send(calls::change_pool(name, node, change)).await?;
-    context.out.object(&pool, |pool| {
-        format!("pool {} on {} updated\n", pool.name, pool.node)
-    })
-}
-
 async fn clear_errors(context: &Context, name: &str, node: &str) -> Result<(), Failure> {
     context
         .out
@@ -351,15 +324,6 @@ fn location(pool: &Pool) -> String {
     }
 }
 
-fn state(state: PoolState) -> Cell {
-    match state {
-        PoolState::Ready => Cell::new("ready", Tone::Good),
-        PoolState::Pending => Cell::new("pending", Tone::Warn),
-        PoolState::Failed => Cell::new("failed", Tone::Bad),
-        PoolState::Offline => Cell::new("offline", Tone::Bad),
-    }
-}
-
 /// Formats `bytes`, or `-` if the node has not reported the pool's sizes yet.
 fn reported(pool: &Pool, bytes: u64) -> String {
     if pool.capacity_bytes == 0 {
@@ -378,41 +342,22 @@ fn checksum_errors(pool: &Pool) -> String {
 }
 
 fn table(pools: &[Pool]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::left("NODE"),
-        Column::left("STATE"),
-        Column::right("CAPACITY"),
-        Column::right("FREE"),
-        Column::optional("FULL IN"),
-        Column::right("PROVISIONED"),
-        Column::right("REPLICAS"),
-        Column::optional("SNAPSHOTS"),
-        Column::optional("TAGS"),
-        Column::left("KIND"),
-        Column::left("LOCATION"),
-        Column::optional("CHECKSUM ERRORS"),
-        Column::optional("ERROR"),
-    ]);
-    for pool in pools {
-        table.row([
-            pool.name.clone().into(),
-            pool.node.clone().into(),
-            state(pool.state),
-            reported(pool, pool.capacity_bytes).into(),
-            reported(pool, pool.free_bytes).into(),
-            pool.full_in_seconds.map_or_default(rounded).into(),
-            size::format(pool.promised_bytes).into(),
-            pool.replicas.to_string().into(),
-            pool.snapshots.clone().into(),
-            pool.tags.join(" ").into(),
-            pool.kind.clone().into(),
-            pool.dir.clone().into(),
-            Cell::new(checksum_errors(pool), Tone::Bad),
-            Cell::new(pool.error.as_str(), Tone::Bad),
-        ]);
+    table! { pool in pools;
+        "NAME" left => pool.name.clone(),
+        "NODE" left => pool.node.clone(),
+        "STATE" left => Cell::state(&pool.state),
+        "CAPACITY" right => reported(pool, pool.capacity_bytes),
+        "FREE" right => reported(pool, pool.free_bytes),
+        "FULL IN" optional => pool.full_in_seconds.map_or_default(rounded),
+        "PROVISIONED" right => size::format(pool.promised_bytes),
+        "REPLICAS" right => pool.replicas.to_string(),
+        "SNAPSHOTS" optional => pool.snapshots.clone(),
+        "TAGS" optional => pool.tags.join(" "),
+        "KIND" left => pool.kind.clone(),
+        "LOCATION" left => pool.dir.clone(),
+        "CHECKSUM ERRORS" optional => Cell::new(checksum_errors(pool), Tone::Bad),
+        "ERROR" optional => Cell::new(pool.error.as_str(), Tone::Bad),
     }
-    table
 }
 
 /// Formats the metadata usage of a thin pool. Empty if no metadata capacity is reported.
@@ -456,7 +401,7 @@ fn describe(pool: &Pool) -> String {
     fields
         .field("Name", pool.name.as_str())
         .field("Node", pool.node.as_str())
-        .field("State", state(pool.state))
+        .field("State", Cell::state(&pool.state))
         .optional("Error", &pool.error)
         .optional("Checksum errors", &checksum_errors(pool))
         .optional(

@@ -72,11 +72,7 @@ async fn disks_with_data(
     spec: &PoolSpec,
     is_replacement: bool,
 ) -> Result<Vec<Disk>, Failure> {
-    let filter = Filter {
-        node: Some(spec.node.clone()),
-        volume: None,
-        tenant: None,
-    };
+    let filter = Filter::node(&spec.node);
     let mut disks = context.client.disks(&filter).await?;
     disks.retain(|disk| {
         let is_named = spec

@@ -5,18 +5,31 @@ pub(super) mod access;
 use std::path::PathBuf;
 
 use access::AccessArgs;
-use clap::{ArgGroup, Args, Subcommand, ValueHint};
-use stor_api::objects::{HandOver, Remote, RemoteChange};
+use clap::{Args, Subcommand, ValueHint};
+use stor_api::objects::{HandOver, Remote, RemoteChange, RemoteSpec};
 use stor_api::{calls, size};
+use stor_client::settings::Kind;
 
 use crate::commands::completion;
+use crate::commands::settings::{ChangedSettings, NewSettings, Object};
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::Failure;
 use crate::existing::IfExists;
-use crate::output::table::{Column, Fields, Table};
-use crate::output::{Done, note};
+use crate::output::note;
+use crate::output::table::{Fields, Table};
 use crate::parse;
+
+/// The other settings also serve the commands that read a remote without a cluster; see [`AccessArgs`].
+impl Object for RemoteSpec {
+    const KIND: Kind = Kind::Remote;
+    const ONLY: &[&str] = &["bandwidth_limit", "tenants"];
+}
+
+impl Object for RemoteChange {
+    const KIND: Kind = Kind::Remote;
+    const ONLY: &[&str] = &["endpoint", "region", "virtual_hosted", "bandwidth_limit"];
+}
 
 /// Subcommands of `storctl remote`.
 #[derive(Debug, Subcommand)]
@@ -67,35 +80,23 @@ pub(crate) struct CreateArgs {
     location: String,
     #[command(flatten)]
     access: AccessArgs,
-    /// Maximum bytes per second for each storage node, such as 50Mi [default: no limit]
-    #[arg(long, value_name = "RATE", value_parser = bandwidth_limit)]
-    bandwidth_limit: Option<u64>,
-    /// Tenant that may use the remote; repeatable
-    #[arg(long, value_delimiter = ',', add = completion::tenants(), value_parser = parse::existing)]
-    tenant: Vec<String>,
+    #[command(flatten)]
+    settings: NewSettings<RemoteSpec>,
     #[command(flatten)]
     if_exists: IfExists,
 }
 
 /// Arguments of `storctl remote set`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("change").required(true).multiple(true))]
 pub(crate) struct SetArgs {
     /// Remote name
     #[arg(add = completion::remotes(), value_parser = parse::existing)]
     name: String,
+    #[command(flatten)]
+    settings: ChangedSettings<RemoteChange>,
     /// File with the new S3 access key
     #[arg(long, group = "change", value_name = "FILE", value_hint = ValueHint::FilePath)]
     credentials_file: Option<PathBuf>,
-    /// Maximum bytes per second for each storage node, such as 50Mi; 0 means no limit
-    #[arg(long, group = "change", value_name = "RATE", value_parser = bandwidth_limit)]
-    bandwidth_limit: Option<u64>,
-    /// URL of the S3-compatible service, which must hold the same repository; "" means Amazon S3
-    #[arg(long, group = "change", value_name = "URL")]
-    endpoint: Option<String>,
-    /// S3 region
-    #[arg(long, group = "change")]
-    region: Option<String>,
     /// CA bundle for the certificate of the endpoint
     #[arg(long, group = "change", value_name = "FILE", value_hint = ValueHint::FilePath)]
     endpoint_ca_file: Option<PathBuf>,
@@ -108,12 +109,6 @@ pub(crate) struct SetArgs {
     /// File with the URL of a proxy that needs a password, as `http://USER:PASSWORD@HOST:PORT`
     #[arg(long, group = "change", value_name = "FILE", conflicts_with = "proxy", value_hint = ValueHint::FilePath)]
     proxy_file: Option<PathBuf>,
-    /// Put the bucket into the host name of requests
-    #[arg(long, group = "change")]
-    virtual_hosted: bool,
-    /// Put the bucket into the path of requests
-    #[arg(long, group = "change", conflicts_with = "virtual_hosted")]
-    no_virtual_hosted: bool,
 }
 
 /// Arguments of `storctl remote grant` and `revoke`.
@@ -125,16 +120,6 @@ pub(crate) struct TenantArgs {
     /// Tenant names
     #[arg(required = true, value_name = "TENANT", value_delimiter = ',', add = completion::tenants(), value_parser = parse::existing)]
     tenants: Vec<String>,
-}
-
-/// A limit below this many bytes per second is probably missing its unit.
-const MIN_BANDWIDTH_LIMIT: u64 = 64 << 10;
-
-fn bandwidth_limit(text: &str) -> Result<u64, String> {
-    match size::parse_rate(text).map_err(|error| error.to_string())? {
-        1..MIN_BANDWIDTH_LIMIT => Err("the minimum is 64Ki; add a unit, as in 50Mi".to_owned()),
-        bytes => Ok(bytes),
-    }
 }
 
 /// Runs a `storctl remote` subcommand.
@@ -150,9 +135,7 @@ pub(crate) async fn run(context: &Context, verb: RemoteVerb) -> Result<(), Failu
             return context.out.object(&context.client.remote(&name).await?, describe);
         }
         RemoteVerb::Delete { names } => {
-            return context
-                .for_each(&names, async |context, name| delete(context, name).await)
-                .await;
+            return context.for_each(&names, delete).await;
         }
         RemoteVerb::HandOver { remote, tenant, like } => {
             let done = format!("tenant {tenant} has the backups in remote {remote}\n");
@@ -161,15 +144,12 @@ pub(crate) async fn run(context: &Context, verb: RemoteVerb) -> Result<(), Failu
             return context.out.object(&remote, |_| done);
         }
         RemoteVerb::Set(args) => {
+            change = args.settings.fill(change)?;
             let (key_file, ca_file) = (args.credentials_file.as_deref(), args.endpoint_ca_file.as_deref());
             change.credentials = key_file.map(access::read_credentials).transpose()?;
             let certificates = ca_file.map(access::read_certificates).transpose()?;
             change.ca_certificates = certificates.or_else(|| args.no_endpoint_ca.then(String::new));
             change.proxy = access::read_proxy(args.proxy.as_deref(), args.proxy_file.as_deref())?;
-            change.virtual_hosted = parse::toggle(args.virtual_hosted, args.no_virtual_hosted);
-            change.endpoint = args.endpoint;
-            change.region = args.region;
-            change.max_bytes_per_second = args.bandwidth_limit;
             args.name
         }
         RemoteVerb::Grant(args) => {
@@ -201,10 +181,9 @@ fn warn(remote: &Remote) {
 }
 
 async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
-    let mut spec = args.access.read(&args.location)?;
+    let mut spec = args.settings.fill(args.access.read(&args.location)?)?;
     spec.name = args.name;
-    spec.max_bytes_per_second = args.bandwidth_limit.filter(|limit| *limit > 0);
-    spec.tenants = args.tenant;
+    spec.max_bytes_per_second.take_if(|limit| *limit == 0);
     let lookup = context.client.remote(&spec.name).await;
     let revision = lookup.as_ref().ok().map(|one| one.revision);
     let existing = args
@@ -242,10 +221,7 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
         context.confirm(&question, &format!("storctl remote delete {name}"))?;
     }
     request.send().await?;
-    context.out.done(
-        &Done::new("remote", name, "deleted"),
-        &format!("remote {name} deleted"),
-    )
+    context.out.report("remote", name, "deleted")
 }
 
 fn limit(remote: &Remote) -> String {
@@ -260,25 +236,14 @@ fn encrypted(remote: &Remote) -> &'static str {
 }
 
 fn table(remotes: &[Remote]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::optional("URL"),
-        Column::optional("ENDPOINT"),
-        Column::left("ENCRYPTED"),
-        Column::optional("LIMIT"),
-        Column::optional("TENANTS"),
-    ]);
-    for remote in remotes {
-        table.row([
-            remote.name.clone().into(),
-            remote.url.clone().unwrap_or_default().into(),
-            remote.endpoint.clone().unwrap_or_default().into(),
-            encrypted(remote).into(),
-            limit(remote).into(),
-            remote.tenants.join(", ").into(),
-        ]);
+    table! { remote in remotes;
+        "NAME" left => remote.name.clone(),
+        "URL" optional => remote.url.clone().unwrap_or_default(),
+        "ENDPOINT" optional => remote.endpoint.clone().unwrap_or_default(),
+        "ENCRYPTED" left => encrypted(remote),
+        "LIMIT" optional => limit(remote),
+        "TENANTS" optional => remote.tenants.join(", "),
     }
-    table
 }
 
 fn describe(remote: &Remote) -> String {

@@ -181,8 +181,5 @@ async fn delete(context: &Context, name: &str, force: bool) -> Result<(), Failur
         Ok(target.as_ref().map_or(GoalState::Done(()), pending))
     })
     .await?;
-    context.out.done(
-        &Done::new("target", name, "deleted"),
-        &format!("target {name} deleted"),
-    )
+    context.out.report("target", name, "deleted")
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use stor_api::objects::{Secret, Target, TargetState};
 
-use crate::output::table::{Cell, Column, Fields, Table, Tone};
+use crate::output::table::{Cell, Fields, Table};
 
 /// A target, with its secrets if they were requested.
 #[derive(Serialize)]
@@ -14,15 +14,6 @@ pub(super) struct Described {
     pub(super) target: Target,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) secrets: Option<BTreeMap<String, Secret>>,
-}
-
-fn state(target: &Target) -> Cell {
-    let tone = match target.state {
-        TargetState::Serving => Tone::Good,
-        TargetState::Unavailable => Tone::Bad,
-        _ => Tone::Warn,
-    };
-    Cell::new(target.state.word(), tone)
 }
 
 fn joined(names: &[String], empty: &str) -> String {
@@ -44,29 +35,16 @@ pub(super) fn summary(target: &Target) -> String {
 }
 
 pub(super) fn table(targets: &[Target]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::left("VOLUME"),
-        Column::left("PROTOCOL"),
-        Column::left("ADDRESS"),
-        Column::left("STATE"),
-        Column::left("GATEWAY"),
-        Column::left("SPARES"),
-        Column::optional("REASON"),
-    ]);
-    for target in targets {
-        table.row([
-            target.name.clone().into(),
-            target.volume.clone().into(),
-            target.protocol.word().into(),
-            target.address.clone().into(),
-            state(target),
-            target.gateway.clone().unwrap_or_default().into(),
-            target.standby.join(",").into(),
-            target.reason.clone().into(),
-        ]);
+    table! { target in targets;
+        "NAME" left => target.name.clone(),
+        "VOLUME" left => target.volume.clone(),
+        "PROTOCOL" left => target.protocol.word(),
+        "ADDRESS" left => target.address.clone(),
+        "STATE" left => Cell::state(&target.state),
+        "GATEWAY" left => target.gateway.clone().unwrap_or_default(),
+        "SPARES" left => target.standby.join(","),
+        "REASON" optional => target.reason.clone(),
     }
-    table
 }
 
 pub(super) fn describe(Described { target, secrets }: &Described) -> String {
@@ -84,7 +62,7 @@ pub(super) fn describe(Described { target, secrets }: &Described) -> String {
         .field("Address", format!("{}, port {}", target.address, target.port))
         .field("Qualified name", target.qualified_name.as_str())
         .field("Authentication", authentication)
-        .field("State", state(target))
+        .field("State", Cell::state(&target.state))
         .field("Nodes", joined(&target.nodes, "all storage nodes"))
         .field("Gateway", target.gateway.as_deref().unwrap_or("none"))
         .field("Spare gateways", joined(&target.standby, "none"))

@@ -12,7 +12,7 @@ use crate::commands::completion;
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::Failure;
-use crate::output::table::{Column, Table};
+use crate::output::table::Table;
 use crate::output::{Done, note};
 use crate::parse;
 
@@ -89,11 +89,7 @@ pub(crate) async fn run(context: &Context, verb: TokenVerb) -> Result<(), Failur
         TokenVerb::List => context
             .out
             .list(context.client.tokens().await?, "no tokens found", table),
-        TokenVerb::Delete { names } => {
-            context
-                .for_each(&names, async |context, name| delete(context, name).await)
-                .await
-        }
+        TokenVerb::Delete { names } => context.for_each(&names, delete).await,
     }
 }
 
@@ -104,10 +100,7 @@ async fn delete(context: &Context, name: &str) -> Result<(), Failure> {
         &format!("storctl token delete {name}"),
     )?;
     request.send().await?;
-    context.out.done(
-        &Done::new("token", name, "deleted"),
-        &format!("token {name} deleted"),
-    )
+    context.out.report("token", name, "deleted")
 }
 
 async fn create(
@@ -204,31 +197,19 @@ async fn create_and_warn(context: &Context, request: &TokenSpec) -> Result<NewTo
 }
 
 fn table(tokens: &[Token]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::left("ROLE"),
-        Column::optional("TENANT"),
-        Column::left("CREATED"),
-        Column::left("EXPIRES"),
-        Column::optional("NETWORKS"),
-        Column::optional("CREATOR"),
-    ]);
-    for token in tokens {
+    table! { token in tokens;
         let expires = token
             .expires_at
             .as_deref()
             .map_or_else(|| "never".to_owned(), short_time);
-        table.row([
-            token.name.clone().into(),
-            token.role.word().into(),
-            token.tenant.clone().unwrap_or_default().into(),
-            short_time(&token.created).into(),
-            expires.into(),
-            token.networks.join(", ").into(),
-            token.creator.clone().unwrap_or_default().into(),
-        ]);
+        "NAME" left => token.name.clone(),
+        "ROLE" left => token.role.word(),
+        "TENANT" optional => token.tenant.clone().unwrap_or_default(),
+        "CREATED" left => short_time(&token.created),
+        "EXPIRES" left => expires,
+        "NETWORKS" optional => token.networks.join(", "),
+        "CREATOR" optional => token.creator.clone().unwrap_or_default(),
     }
-    table
 }
 
 /// Runs a `storctl audit` subcommand.
@@ -244,23 +225,12 @@ pub(crate) async fn audit(context: &Context, verb: AuditVerb) -> Result<(), Fail
 }
 
 fn audit_table(entries: &[Audited]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("TIME"),
-        Column::left("ACTOR"),
-        Column::left("FROM"),
-        Column::left("CHANGE"),
-        Column::left("OUTCOME"),
-        Column::left("REQUEST"),
-    ]);
-    for entry in entries {
-        table.row([
-            short_time(&entry.time).into(),
-            entry.who.clone().into(),
-            entry.origin.clone().into(),
-            entry.change.clone().into(),
-            entry.outcome.clone().into(),
-            entry.request.clone().into(),
-        ]);
+    table! { entry in entries;
+        "TIME" left => short_time(&entry.time),
+        "ACTOR" left => entry.who.clone(),
+        "FROM" left => entry.origin.clone(),
+        "CHANGE" left => entry.change.clone(),
+        "OUTCOME" left => entry.outcome.clone(),
+        "REQUEST" left => entry.request.clone(),
     }
-    table
 }

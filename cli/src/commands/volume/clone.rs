@@ -2,7 +2,7 @@
 //! client stops waiting.
 
 use stor_api::objects::Volume;
-use stor_api::{calls, name, reads, size};
+use stor_api::{calls, size};
 use stor_client::volume::Cloning;
 
 use super::{CopyArgs, check_existing};
@@ -19,7 +19,7 @@ pub(super) async fn clone(
     args: CopyArgs,
 ) -> Result<(), Failure> {
     let existing = check_existing(context, &name, args.if_exists.of_copy()).await?;
-    let spec = &args.request(name);
+    let spec = &args.request(name)?;
     let request = context.prepare(calls::clone_volume(source, spec)).await?;
     if existing.is_none() {
         warn_of_copying(context, &[source]).await?;
@@ -34,17 +34,8 @@ pub(super) async fn clone(
             });
     }
     let operation = format!("creation of volume {}", spec.name);
-    let (client, temporary) = (&context.client, name::of_clone(&spec.name));
-    let volume = wait::until(context, &operation, async || {
-        let cloning = Cloning {
-            source,
-            name: &spec.name,
-            snapshot: client.find(reads::snapshot(source, &temporary)).await?,
-            volume: client.find(reads::volume(&spec.name)).await?,
-        };
-        Ok(cloning.created())
-    })
-    .await?;
+    let created = async || Ok(Cloning::read(context, source, &spec.name).await?.created());
+    let volume = wait::until(context, &operation, created).await?;
     warn_of_loss(context, &spec.name).await;
     context.out.created(existing, &volume, |volume| {
         created_from_message(volume, source, true)

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use stor_api::objects::{Checksums, VolumeState};
+use stor_api::objects::VolumeState;
 use stor_api::{calls, size};
 use stor_encryption::DataKey;
 
@@ -35,21 +35,14 @@ pub(crate) struct CreateArgs {
     /// Create the volume from a snapshot, on the nodes that hold the snapshot; instant where the pool can
     /// share blocks
     #[arg(long, value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot_name::existing,
-        conflicts_with_all = ["from_volume", "near"])]
+        conflicts_with_all = ["from_volume", "near", "sector_size", "checksums", "tenant"])]
     from_snapshot: Option<Name>,
     /// Create the volume as a clone of another volume's current contents
     #[arg(long, value_name = "VOLUME", add = completion::volumes(), value_parser = parse::existing,
-        conflicts_with = "near")]
+        conflicts_with_all = ["near", "sector_size", "checksums", "tenant"])]
     from_volume: Option<String>,
     #[command(flatten)]
     placement: PlacementArgs,
-    /// Logical sector size: 512 for disk images and file systems made on ordinary disks, or 4096 [default: from the
-    /// class, otherwise 4096]
-    #[arg(long, value_name = "BYTES", value_parser = size::parse_sector, conflicts_with_all = ["from_snapshot", "from_volume"])]
-    sector_size: Option<u32>,
-    /// Check every read against checksums, and repair damage [default: from the class, otherwise on]
-    #[arg(long, value_name = "on|off", conflicts_with_all = ["from_snapshot", "from_volume"])]
-    checksums: Option<Checksums>,
     /// Encrypt the volume on the nodes that use it; a clone is encrypted if its source is
     #[arg(long, requires = "key_file", conflicts_with_all = ["from_snapshot", "from_volume"])]
     encrypt: bool,
@@ -58,9 +51,6 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "FILE", requires = "encrypt", value_hint = clap::ValueHint::FilePath,
         conflicts_with_all = ["from_snapshot", "from_volume"])]
     key_file: Option<PathBuf>,
-    /// Tenant that owns the volume [default: the tenant of your token, if any]
-    #[arg(long, add = completion::tenants(), value_parser = parse::existing, conflicts_with_all = ["from_snapshot", "from_volume"])]
-    tenant: Option<String>,
     #[command(flatten)]
     if_exists: IfExists,
 }
@@ -83,7 +73,7 @@ pub(crate) async fn restore_snapshot(
     args: CopyArgs,
 ) -> Result<(), Failure> {
     let existing = check_existing(context, &name, args.if_exists.of_copy()).await?;
-    let spec = args.request(name);
+    let spec = args.request(name)?;
     let request = context
         .prepare(calls::restore(&from.volume, &from.name, &spec))
         .await?;
@@ -116,9 +106,7 @@ pub(super) async fn create(context: &Context, args: CreateArgs) -> Result<(), Fa
         }
         (.., size) => size.ok_or_else(|| Failure::new(Exit::Usage, "no volume size specified"))?,
     };
-    let mut spec = args.placement.request(args.name, requested.bytes, args.tenant)?;
-    spec.sector_size = args.sector_size;
-    spec.checksums = args.checksums;
+    let mut spec = args.placement.request(args.name, requested.bytes)?;
     let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
     if let Some(key_file) = &key_file {
         spec.wrapped_key = Some(key_file.wrap(&DataKey::generate()?)?);

@@ -6,7 +6,7 @@ use stor_api::{calls, size};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::table::{Column, Table};
+use crate::output::table::Table;
 use crate::output::{Done, width};
 use crate::snapshot_name::Name;
 use crate::wait::{self, GoalState};
@@ -56,10 +56,7 @@ pub(super) async fn delete(
     for snapshot in &to_delete {
         wait::snapshot::wait_until_deleted(context, snapshot).await?;
     }
-    context.out.done(
-        &Done::new("volume", name, "deleted"),
-        &format!("volume {name} deleted"),
-    )
+    context.out.report("volume", name, "deleted")
 }
 
 /// Marks a volume for deferred deletion: it is deleted together with its last snapshot.
@@ -76,11 +73,7 @@ pub(super) async fn delete_deferred(context: &Context, name: &str) -> Result<(),
 }
 
 async fn snapshots_of(context: &Context, name: &str) -> Result<Vec<Name>, Failure> {
-    let filter = Filter {
-        node: None,
-        volume: Some(name.to_owned()),
-        tenant: None,
-    };
+    let filter = Filter::volume(name);
     let found = context.client.snapshots(&filter).await?;
     let names = found.into_iter().map(|snapshot| Name {
         volume: snapshot.volume,
@@ -138,11 +131,7 @@ async fn wait_for_cleanup(context: &Context, volume: &Volume) -> Result<Vec<Tomb
 }
 
 async fn remaining_tombstones(context: &Context, volume: &Volume) -> Result<Vec<Tombstone>, Failure> {
-    let filter = Filter {
-        node: None,
-        volume: Some(volume.name.clone()),
-        tenant: None,
-    };
+    let filter = Filter::volume(&volume.name);
     let mut remaining = tombstones(&context.client, &filter).await?;
     remaining.retain(|tombstone| tombstone.volume_id == volume.id);
     Ok(remaining)
@@ -159,15 +148,7 @@ pub(crate) async fn tombstones(client: &Client, filter: &Filter) -> Result<Vec<T
 
 /// Builds the table of replicas of deleted volumes that nodes still hold.
 pub(crate) fn table(remaining: &[Tombstone]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("VOLUME"),
-        Column::left("NODE"),
-        Column::left("POOL"),
-        Column::right("ALLOCATED"),
-        Column::left("STATE"),
-        Column::optional("REASON"),
-    ]);
-    for tombstone in remaining {
+    table! { tombstone in remaining;
         let allocated = match tombstone.allocated_bytes {
             Some(bytes) => size::format(bytes),
             None => format!("up to {}", size::format(tombstone.size_bytes)),
@@ -177,16 +158,13 @@ pub(crate) fn table(remaining: &[Tombstone]) -> Table {
             TombstoneState::Offline => "offline",
             TombstoneState::Failed => "failed",
         };
-        table.row([
-            tombstone.volume.clone().into(),
-            tombstone.node.clone().into(),
-            tombstone.pool.clone().into(),
-            allocated.into(),
-            state.into(),
-            tombstone.reason.clone().into(),
-        ]);
+        "VOLUME" left => tombstone.volume.clone(),
+        "NODE" left => tombstone.node.clone(),
+        "POOL" left => tombstone.pool.clone(),
+        "ALLOCATED" right => allocated,
+        "STATE" left => state,
+        "REASON" optional => tombstone.reason.clone(),
     }
-    table
 }
 
 #[cfg(test)]

@@ -2,43 +2,14 @@
 
 use std::time::Duration;
 
-use stor_api::objects::{
-    Attachment, AttachmentRole, AttachmentState, Replica, ReplicaState, ScrubState, Volume, VolumeState,
-};
+use stor_api::objects::{Attachment, AttachmentRole, Replica, ScrubState, Volume, VolumeState};
 use stor_api::size;
 
 use super::protection;
 use crate::ceiling::limits;
 use crate::duration::{seconds, short_time};
-use crate::output::table::{Cell, Column, Fields, Table, Tone};
+use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::output::width;
-
-fn state(state: VolumeState) -> Cell {
-    let (word, tone) = match state {
-        VolumeState::Creating => ("creating", Tone::Warn),
-        VolumeState::Healthy => ("healthy", Tone::Good),
-        VolumeState::Degraded => ("degraded", Tone::Warn),
-        VolumeState::Unknown => ("unknown", Tone::Warn),
-        VolumeState::Suspended => ("suspended", Tone::Bad),
-        VolumeState::Failed => ("failed", Tone::Bad),
-        VolumeState::CatalogueBehind => ("catalogue-behind", Tone::Bad),
-        VolumeState::Deleting => ("deleting", Tone::Faint),
-    };
-    Cell::new(word, tone)
-}
-
-fn replica_state(state: ReplicaState) -> Cell {
-    let (word, tone) = match state {
-        ReplicaState::Creating => ("creating", Tone::Warn),
-        ReplicaState::InSync => ("in-sync", Tone::Good),
-        ReplicaState::Stale => ("stale", Tone::Bad),
-        ReplicaState::Syncing => ("syncing", Tone::Warn),
-        ReplicaState::Offline => ("offline", Tone::Bad),
-        ReplicaState::Failed => ("failed", Tone::Bad),
-        ReplicaState::Deleting => ("deleting", Tone::Faint),
-    };
-    Cell::new(word, tone)
-}
 
 /// Formats a replica's state. A replica that is pending removal is shown as `leaving`, although it stays in
 /// sync until it is removed.
@@ -46,7 +17,7 @@ fn displayed_state(replica: &Replica) -> Cell {
     if replica.leaving {
         return Cell::new("leaving", Tone::Warn);
     }
-    replica_state(replica.state)
+    Cell::state(&replica.state)
 }
 
 fn displayed_reason(replica: &Replica) -> String {
@@ -56,18 +27,6 @@ fn displayed_reason(replica: &Replica) -> String {
         Some(replacement) => format!("{}; {replacement}", replica.reason),
         None => replica.reason.clone(),
     }
-}
-
-fn attachment_state(state: AttachmentState) -> Cell {
-    let (word, tone) = match state {
-        AttachmentState::Attaching => ("attaching", Tone::Warn),
-        AttachmentState::Attached => ("attached", Tone::Good),
-        AttachmentState::Suspended => ("suspended", Tone::Bad),
-        AttachmentState::Failed => ("failed", Tone::Bad),
-        AttachmentState::Detaching => ("detaching", Tone::Warn),
-        AttachmentState::Unknown => ("unknown", Tone::Bad),
-    };
-    Cell::new(word, tone)
 }
 
 fn joined<'a>(items: impl Iterator<Item = &'a str>) -> String {
@@ -87,54 +46,26 @@ pub(super) fn table(volumes: &[Volume]) -> Table {
     let shows_backups = volumes
         .iter()
         .any(|one| one.last_backup.is_some() || !one.schedules.is_empty());
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::right("SIZE"),
-        Column::left("STATE"),
-        Column::left("IN SYNC"),
-        Column::left("REPLICAS"),
-        Column::right("ALLOCATED"),
-        Column::left("ATTACHED"),
-        Column::optional("TENANT"),
-        Column::optional("CLAIM"),
-        Column::optional("CLASS"),
-        Column::optional("MODE"),
-        Column::optional("LAST BACKUP"),
-        Column::optional("SCHEDULES"),
-        Column::optional("SCRUB"),
-        Column::optional("REASON"),
-    ]);
-    for volume in volumes {
+    table! { volume in volumes;
         let in_sync = volume.replicas.iter().filter(|r| r.in_sync).count();
-        let allocated: u64 = volume.replicas.iter().map(|r| r.allocated_bytes).sum();
+        let allocated = volume.replicas.iter().map(|r| r.allocated_bytes).sum();
         let attached = joined(volume.attachments.iter().map(|a| a.node.as_str()));
-        table.row([
-            volume.name.clone().into(),
-            size::format(volume.size_bytes).into(),
-            state(volume.state),
-            format!("{in_sync} of {}", volume.replicas.len()).into(),
-            joined(volume.replicas.iter().map(|r| r.node.as_str())).into(),
-            size::format(allocated).into(),
-            if attached.is_empty() {
-                "-".into()
-            } else {
-                attached.into()
-            },
-            volume.tenant.clone().unwrap_or_default().into(),
-            claim(volume).into(),
-            volume.class.clone().unwrap_or_default().into(),
-            protection::mode(volume),
-            if shows_backups {
-                protection::backup_age(volume)
-            } else {
-                "".into()
-            },
-            volume.schedules.join(" ").into(),
-            scrub_cell(volume),
-            volume.reason.clone().into(),
-        ]);
+        "NAME" left => volume.name.clone(),
+        "SIZE" right => size::format(volume.size_bytes),
+        "STATE" left => Cell::state(&volume.state),
+        "IN SYNC" left => format!("{in_sync} of {}", volume.replicas.len()),
+        "REPLICAS" left => joined(volume.replicas.iter().map(|r| r.node.as_str())),
+        "ALLOCATED" right => size::format(allocated),
+        "ATTACHED" left => if attached.is_empty() { "-" } else { &attached },
+        "TENANT" optional => volume.tenant.clone().unwrap_or_default(),
+        "CLAIM" optional => claim(volume),
+        "CLASS" optional => volume.class.clone().unwrap_or_default(),
+        "MODE" optional => protection::mode(volume),
+        "LAST BACKUP" optional => if shows_backups { protection::backup_age(volume) } else { "".into() },
+        "SCHEDULES" optional => volume.schedules.join(" "),
+        "SCRUB" optional => scrub_cell(volume),
+        "REASON" optional => volume.reason.clone(),
     }
-    table
 }
 
 /// The names under which the trash keeps what rollbacks have overwritten.
@@ -182,7 +113,7 @@ pub(super) fn describe(volume: &Volume) -> String {
                 ""
             },
         )
-        .field("State", state(volume.state))
+        .field("State", Cell::state(&volume.state))
         .optional("Reason", &volume.reason)
         .optional("Tenant", volume.tenant.as_deref().unwrap_or_default())
         .optional("Class", volume.class.as_deref().unwrap_or_default())
@@ -316,22 +247,7 @@ pub(crate) fn volume_and_replicas(volume: &Volume) -> String {
 
 /// Builds the replica table. `with_volume` adds a column with the volume name.
 pub(crate) fn replica_table(replicas: &[Replica], with_volume: bool) -> Table {
-    let mut table = Table::new(&[
-        if with_volume {
-            Column::left("VOLUME")
-        } else {
-            Column::optional("")
-        },
-        Column::right("ID"),
-        Column::left("NODE"),
-        Column::left("POOL"),
-        Column::left("STATE"),
-        Column::left("IN SYNC"),
-        Column::right("ALLOCATED"),
-        Column::optional("RESYNC"),
-        Column::optional("REASON"),
-    ]);
-    for replica in replicas {
+    table! { replica in replicas;
         // An in-sync replica has no resync progress to show.
         let resync = replica
             .resync_percent
@@ -342,57 +258,30 @@ pub(crate) fn replica_table(replicas: &[Replica], with_volume: bool) -> Table {
                     .map_or_default(|b| format!(", {} left", size::format(b)));
                 format!("{percent:.0} %{left}")
             });
-        let volume = if with_volume {
-            replica.volume.clone()
-        } else {
-            String::new()
-        };
-        table.row([
-            volume.into(),
-            replica.id.to_string().into(),
-            replica.node.clone().into(),
-            replica.pool.clone().into(),
-            displayed_state(replica),
-            if replica.in_sync { "yes" } else { "no" }.into(),
-            size::format(replica.allocated_bytes).into(),
-            resync.unwrap_or_default().into(),
-            displayed_reason(replica).into(),
-        ]);
+        "VOLUME" optional => if with_volume { &replica.volume } else { "" },
+        "ID" right => replica.id.to_string(),
+        "NODE" left => replica.node.clone(),
+        "POOL" left => replica.pool.clone(),
+        "STATE" left => displayed_state(replica),
+        "IN SYNC" left => if replica.in_sync { "yes" } else { "no" },
+        "ALLOCATED" right => size::format(replica.allocated_bytes),
+        "RESYNC" optional => resync.unwrap_or_default(),
+        "REASON" optional => displayed_reason(replica),
     }
-    table
 }
 
 fn attachments(attachments: &[Attachment]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NODE"),
-        Column::left("STATE"),
-        Column::left("ACCESS"),
-        Column::optional("ROLE"),
-        Column::left("TRANSPORT"),
-        Column::right("EPOCH"),
-        Column::optional("DEVICE"),
-        Column::optional("REASON"),
-        Column::optional("NBD"),
-    ]);
-    for attachment in attachments {
-        table.row([
-            attachment.node.clone().into(),
-            attachment_state(attachment.state),
-            if attachment.read_only {
-                "read-only"
-            } else {
-                "read-write"
-            }
-            .into(),
-            role(attachment).into(),
-            attachment.transport.clone().into(),
-            attachment.epoch.to_string().into(),
-            attachment.device.clone().into(),
-            attachment.reason.clone().into(),
-            attachment.nbd_uri.clone().into(),
-        ]);
+    table! { attachment in attachments;
+        "NODE" left => attachment.node.clone(),
+        "STATE" left => Cell::state(&attachment.state),
+        "ACCESS" left => if attachment.read_only { "read-only" } else { "read-write" },
+        "ROLE" optional => role(attachment),
+        "TRANSPORT" left => attachment.transport.clone(),
+        "EPOCH" right => attachment.epoch.to_string(),
+        "DEVICE" optional => attachment.device.clone(),
+        "REASON" optional => attachment.reason.clone(),
+        "NBD" optional => attachment.nbd_uri.clone(),
     }
-    table
 }
 
 /// Returns the role of a shared attachment, or an empty string for an exclusive one.
@@ -438,7 +327,7 @@ fn counters(attachment: &Attachment) -> String {
 mod tests {
     use super::*;
     use std::collections::BTreeMap;
-    use stor_api::objects::Counters;
+    use stor_api::objects::{AttachmentState, Counters, ReplicaState};
 
     fn volume() -> Volume {
         let replica = |id, node: &str, state, in_sync| Replica {

@@ -1,39 +1,39 @@
 //! `storctl volume set --replicas`: changes the replica count and waits for the replicas.
 
-use stor_api::calls;
-use stor_api::objects::{Plan, ReplicaCountChange, Volume};
+use stor_api::calls::Call;
+use stor_api::objects::Volume;
 
 use crate::commands::replica::replica_progress;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::wait::{self, GoalState};
 
-/// Applies the change. `plan` is that of the whole command.
+/// Sends `calls`, which change the replica count from the first of `counts` to the second.
 pub(super) async fn set(
     context: &Context,
     name: &str,
-    change: &ReplicaCountChange,
-    plan: &Plan,
+    counts: (u64, u64),
+    calls: Vec<Call<Volume>>,
 ) -> Result<(), Failure> {
     let client = &context.client;
-    let before = client.volume(name).await?;
-    let staying = before.replicas.iter().filter(|replica| !replica.leaving).count();
+    let plan = context
+        .plan_of(calls.iter().map(|call| call.clone().dry_run()).collect())
+        .await?;
     // A script needs `--yes` to remove replicas.
-    if staying > usize::from(change.replicas) && !context.dry_run {
+    if counts.0 > counts.1 && !context.dry_run {
         context.confirm_risks(
-            plan,
-            &format!("storctl volume set {name} --replicas {}", change.replicas),
+            &plan,
+            &format!("storctl volume set {name} --replicas {}", counts.1),
         )?;
     }
-    context.accept(plan)?;
-    context.out.announce(plan);
-    let call = calls::set_replica_count(name, change);
-    client.send(call.confirmed(context.confirmation(plan))).await?;
+    context.accept(&plan)?;
+    context.out.announce(&plan);
+    let count = usize::try_from(counts.1).unwrap_or(usize::MAX);
+    let shrinks = client.volume(name).await?.replicas.len() > count;
+    context.send_planned(&plan, calls).await?;
     if context.no_wait {
         return Ok(());
     }
-    let count = usize::from(change.replicas);
-    let shrinks = before.replicas.len() > count;
     let operation = format!("the replicas of volume {name}");
     let done = wait::until(context, &operation, || async {
         poll(client.volume(name).await?, count, shrinks)

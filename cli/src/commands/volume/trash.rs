@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
 use crate::output::Done;
-use crate::output::table::{Column, Table};
+use crate::output::table::Table;
 use crate::{parse, wait};
 
 /// Arguments of `volume undelete`.
@@ -92,33 +92,20 @@ pub(super) async fn list(context: &Context, filter: &Filter) -> Result<(), Failu
 }
 
 fn table(volumes: &[Volume]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("NAME"),
-        Column::right("SIZE"),
-        Column::right("ALLOCATED"),
-        Column::left("DELETED"),
-        Column::left("PURGED AFTER"),
-        Column::optional("TENANT"),
-        Column::optional("CLAIM"),
-        Column::left("KEPT AS"),
-    ]);
-    for volume in volumes {
+    table! { volume in volumes;
         let deleted = volume.deleted.clone().unwrap_or_default();
         let end = match &deleted.expires {
             Some(time) => short_time(time),
             None if deleted.name == volume.name => "its snapshots".to_owned(),
             None => "never".to_owned(),
         };
-        table.row([
-            deleted.name.into(),
-            size::format(volume.size_bytes).into(),
-            size::format(volume.replicas.iter().map(|one| one.allocated_bytes).sum()).into(),
-            short_time(&deleted.time).into(),
-            end.into(),
-            volume.tenant.clone().unwrap_or_default().into(),
-            render::claim(volume).into(),
-            volume.name.clone().into(),
-        ]);
+        "NAME" left => deleted.name,
+        "SIZE" right => size::format(volume.size_bytes),
+        "ALLOCATED" right => size::format(volume.replicas.iter().map(|one| one.allocated_bytes).sum()),
+        "DELETED" left => short_time(&deleted.time),
+        "PURGED AFTER" left => end,
+        "TENANT" optional => volume.tenant.clone().unwrap_or_default(),
+        "CLAIM" optional => render::claim(volume),
+        "KEPT AS" left => volume.name.clone(),
     }
-    table
 }

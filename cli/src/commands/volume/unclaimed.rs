@@ -16,7 +16,7 @@ use stor_api::size;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::table::{Column, Table};
+use crate::output::table::Table;
 use crate::parse;
 
 /// Arguments of `volume unclaimed`.
@@ -151,14 +151,7 @@ fn compare(volumes: &[Volume], persistent_volumes: &BTreeMap<String, String>) ->
 }
 
 fn table(found: &[Unmatched]) -> Table {
-    let mut table = Table::new(&[
-        Column::left("VOLUME"),
-        Column::right("SIZE"),
-        Column::left("CLAIM"),
-        Column::left("CREATED"),
-        Column::left("PROBLEM"),
-    ]);
-    for entry in found {
+    table! { entry in found;
         let or_dash = |text: &str| {
             if text.is_empty() {
                 "-".to_owned()
@@ -166,18 +159,12 @@ fn table(found: &[Unmatched]) -> Table {
                 text.to_owned()
             }
         };
-        table.row([
-            entry.volume.clone().into(),
-            entry
-                .size_bytes
-                .map_or_else(|| "-".to_owned(), size::format)
-                .into(),
-            or_dash(&entry.claim).into(),
-            or_dash(&entry.created).into(),
-            entry.problem.clone().into(),
-        ]);
+        "VOLUME" left => entry.volume.clone(),
+        "SIZE" right => entry.size_bytes.map_or_else(|| "-".to_owned(), size::format),
+        "CLAIM" left => or_dash(&entry.claim),
+        "CREATED" left => or_dash(&entry.created),
+        "PROBLEM" left => entry.problem.clone(),
     }
-    table
 }
 
 #[cfg(test)]

@@ -144,9 +144,18 @@ async fn refusals(
             .execute(sqlx::raw_sql(AssertSqlSafe(script)))
             .await
             .unwrap();
-        let reply = c.try_out(action.clone()).await;
+        let command = Command {
+            at: "2026-01-01T00:00:00Z".into(),
+            principal: None,
+            action: action.clone(),
+        };
+        let reply = apply(&mut c.conn, c.index + 1, &command).await.unwrap();
         c.conn.execute("ROLLBACK").await.unwrap();
-        let answer = reply.map_or_else(|rejected| rejected.to_string(), |outcome| format!("{outcome:?}"));
+        let answer = match reply {
+            Ok(Outcome::Row(_)) => "Row".to_owned(),
+            Ok(outcome) => format!("{outcome:?}"),
+            Err(rejected) => rejected.to_string(),
+        };
         let Some(index) = states.iter().position(|(_, words, _)| answer.contains(words)) else {
             return format!("{line}({answer})");
         };

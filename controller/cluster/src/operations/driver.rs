@@ -54,6 +54,13 @@ impl Draft {
         Self::of_several(Vec::new(), Vec::new())
     }
 
+    /// Appends a command with its steps.
+    pub(super) fn push(&mut self, (action, steps): (Action, Vec<String>)) {
+        self.has_steps_if_unchanged |= !self.actions.is_empty();
+        self.actions.push(action);
+        self.plan.steps.extend(steps);
+    }
+
     /// Adds the decisions of a placement to the plan.
     pub fn placed(mut self, verdicts: Vec<PlacementVerdict>) -> Self {
         self.plan.placement = verdicts;

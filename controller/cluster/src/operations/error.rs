@@ -34,30 +34,15 @@ pub enum OperationError {
     /// No node or pool satisfies the rules. Holds the placement decisions that the caller may see.
     #[error("{0}")]
     NoPlacement(Box<Explanation>, Vec<PlacementVerdict>),
-    /// The replica is already being moved to another location.
-    #[error("{0}")]
-    AlreadyMoving(Box<Explanation>),
-    /// The change would remove the last usable replica.
-    #[error("{0}")]
-    LastReplica(Box<Explanation>),
-    /// A setting or the state of the volume is in the way of the change.
-    #[error("{0}")]
-    Conflict(Box<Explanation>),
-    /// Like `Conflict`, with its own problem code.
+    /// A setting or the state of an object is in the way of the change. Holds the problem code.
     #[error("{1}")]
-    Coded(&'static str, Box<Explanation>),
+    Conflict(&'static str, Box<Explanation>),
     /// A remote cannot be reached, or has refused the request.
     #[error("{0}")]
     Remote(Box<Explanation>),
-    /// The name is held by an import or by a volume that is being deleted, and may become free soon.
-    #[error("{0}")]
-    NameBusy(Box<Explanation>),
     /// A node cannot serve the request now. A retry may succeed.
     #[error("{0}")]
     Unavailable(Box<Explanation>),
-    /// The volume cannot be attached or detached now.
-    #[error("{1}")]
-    Attach(AttachObstacle, Box<Explanation>),
     /// The volume's data may be newer than its row.
     #[error("the catalogue may be older than the data of volume {volume}: {reason}")]
     StaleCatalogue {
@@ -72,21 +57,6 @@ pub enum OperationError {
     /// The cluster could not read the catalogue or commit the command.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-}
-
-/// What is in the way of an attach or a detach.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum AttachObstacle {
-    /// The volume is still being created.
-    NotReady,
-    /// The node is not connected.
-    NodeOffline,
-    /// An earlier attachment is still being detached.
-    Detaching,
-    /// A shared attach has found an exclusive attachment.
-    Exclusive,
-    /// The volume's view changed during every attempt.
-    Contended,
 }
 
 /// A user-facing error in three parts: title, detail and remedy.
@@ -122,7 +92,12 @@ impl OperationError {
         detail: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Self {
-        Self::Coded(code, Explanation::boxed(title, detail, remedy))
+        Self::Conflict(code, Explanation::boxed(title, detail, remedy))
+    }
+
+    /// A conflict with the state of an object.
+    pub(super) fn state(title: String, detail: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::coded("state", title, detail, remedy)
     }
 
     /// The error for a malformed request.

@@ -27,7 +27,7 @@ use stor_api::objects::Plan;
 use stor_catalogue::{Action, Outcome, Rejected};
 
 pub use driver::{Attempt, Draft, Drafting, ensure_confirmed, run, submit};
-pub use error::{AttachObstacle, Explanation, OperationError};
+pub use error::{Explanation, OperationError};
 
 use crate::cluster::Context;
 

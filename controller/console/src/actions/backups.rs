@@ -1,10 +1,10 @@
 //! The actions on remotes, backups and backup jobs.
 
 use serde_json::{Map, Value, json};
-use stor_client::settings::Kind::Remote;
+use stor_client::settings::Kind::{Remote, Volume};
 
 use super::definition::{Action, DEFAULTS, Then};
-use super::field::Kind::{NameFrom, Number, Pem, Query, Repeat, Secret, Switch, Text, YesNo};
+use super::field::Kind::{NameFrom, Pem, Query, Repeat, Secret, Switch, Text, YesNo};
 use super::field::{Field, fixed, optional, required, setting};
 
 const ON_BACKUPS: Action = Action {
@@ -17,7 +17,6 @@ const ON_REMOTE: Action = Action {
 };
 const REMOTE_CHANGE: Action = Action {
     operation: "remotes_set",
-    names: &["{remote}"],
     ..ON_REMOTE
 };
 /// Starts a job on an existing backup, and opens the page that shows the job.
@@ -29,7 +28,6 @@ const BACKUP_JOB: Action = Action {
 const BACKUP_CREATE: Action = Action {
     label: "Back up",
     operation: "backups_create",
-    names: &["{remote}"],
     command: "backup create {volume}@{name}",
     body: |backup| json!({"volume": backup.get("volume"), "name": backup.get("name")}),
     page: "/ui/volumes/{volume}",
@@ -204,7 +202,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Hand backups in {remote} to a tenant",
         description: "The tenant gets the backups that a lost or deleted tenant of its name has made, or one of another cluster.",
         operation: "remotes_hand_over",
-        names: &["{remote}"],
         command: "remote hand-over {remote} {tenant}",
         fields: &[
             TENANT,
@@ -228,7 +225,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Remove the remote {remote}",
         description: "Its backups are kept. The cluster forgets its credentials and its passphrase.",
         operation: "remotes_delete",
-        names: &["{remote}"],
         command: "remote delete {remote}",
         confirm: Some("{remote}"),
         ..ON_BACKUPS
@@ -261,21 +257,9 @@ pub(super) const ACTIONS: &[Action] = &[
         command: "backup restore {volume}@{backup} --remote {remote}",
         fields: &[
             required("name", "Name of the new volume", Text, "--as", "db1-restored"),
-            optional(
-                "class",
-                "Class",
-                NameFrom("classes_list"),
-                "--class",
-                "from the backup",
-            ),
-            optional(
-                "replicas",
-                "Replicas",
-                Number,
-                "--replicas",
-                "from the class or the backup",
-            ),
-            optional("pool", "Pool", NameFrom("pools_list"), "--pool", "any"),
+            setting(Volume, "class"),
+            setting(Volume, "replicas"),
+            setting(Volume, "pool"),
             OWNER,
         ],
         ..BACKUP_JOB
@@ -347,7 +331,6 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "The job stops. The new volume of a restore is deleted. After a restore in place, \
                       repeat it or roll the volume back.",
         operation: "backups_cancel",
-        names: &["{job}"],
         command: "backup cancel {job}",
         ..ON_BACKUPS
     },

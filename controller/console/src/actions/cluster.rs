@@ -1,9 +1,9 @@
 //! The actions on the cluster and its nodes, pools, tenants, tokens, sessions and controllers.
 
-use stor_client::settings::Kind::Tenant;
+use stor_client::settings::Kind::{Pool, Tenant};
 
 use super::definition::{Action, DEFAULTS, Then};
-use super::field::Kind::{Factor, List, Number, OneOf, Properties, PropertyLines, Size, Switch, Text};
+use super::field::Kind::{List, Number, OneOf, Properties, PropertyLines, Size, Switch, Text};
 use super::field::{Field, fixed, optional, required, setting};
 
 const ON_NODE: Action = Action {
@@ -33,7 +33,7 @@ const NODE_FIELDS: &[Field] = &[
     ),
 ];
 const POOL_NAME: Field = required("name", "Pool name; use the same on all nodes", Text, "", "main");
-const TAGS: Field = optional("tags", "Tags", List, "--tag", "nvme");
+const TAGS: Field = setting(Pool, "tags");
 /// The name, and then the settings.
 const TENANT_FIELDS: &[Field] = &[
     setting(Tenant, "name"),
@@ -80,7 +80,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change {node}",
         description: "Placement uses properties, such as the zone.",
         operation: "nodes_set",
-        names: &["{node}"],
         command: "node set {node}",
         current: "nodes_get",
         fields: &[
@@ -101,7 +100,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Cordon {node}",
         description: "No new replicas are placed on the node. Those that it has stay.",
         operation: "nodes_cordon",
-        names: &["{node}"],
         command: "node cordon {node}",
         ..ON_NODE
     },
@@ -111,7 +109,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Uncordon {node}",
         description: "New replicas can be placed on the node again.",
         operation: "nodes_uncordon",
-        names: &["{node}"],
         command: "node uncordon {node}",
         ..ON_NODE
     },
@@ -121,7 +118,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Drain {node}",
         description: "All replicas move to other nodes, and no new ones are placed here. Volumes stay in use.",
         operation: "nodes_drain",
-        names: &["{node}"],
         command: "node drain {node}",
         ..ON_NODE
     },
@@ -131,7 +127,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Undrain {node}",
         description: "The node accepts replicas again.",
         operation: "nodes_undrain",
-        names: &["{node}"],
         command: "node undrain {node}",
         ..ON_NODE
     },
@@ -141,7 +136,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete {node}",
         description: "The node must have no pools and no attachments. Its certificate is revoked.",
         operation: "nodes_delete",
-        names: &["{node}"],
         command: "node delete {node}",
         confirm: Some("{node}"),
         then: Then::Open("/ui/nodes"),
@@ -194,7 +188,6 @@ pub(super) const ACTIONS: &[Action] = &[
         description: "Add unused disks, or give none to use the new space of disks that have grown. A pool cannot \
                       shrink again.",
         operation: "pools_extend",
-        names: &["{pool}", "{node}"],
         command: "pool extend {pool} --node {node}",
         fields: &[
             optional("devices", "Disks to add", List, "--device", "/dev/nvme3n1"),
@@ -208,19 +201,9 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change {pool} on {node}",
         description: "The settings apply to the placement of new replicas.",
         operation: "pools_set",
-        names: &["{pool}", "{node}"],
         command: "pool set {pool} --node {node}",
         current: "pools_get",
-        fields: &[
-            optional("tags", "Tags", List, "--tag", "none").reset_by("[]", "--no-tags"),
-            optional(
-                "overprovision",
-                "Overprovisioning factor",
-                Factor,
-                "--overprovision",
-                "",
-            ),
-        ],
+        fields: &[TAGS, setting(Pool, "overprovision")],
         ..ON_NODE
     },
     Action {
@@ -229,7 +212,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Clear the checksum errors of {pool} on {node}",
         description: "The count starts again from zero. Check the disk first.",
         operation: "pools_clear_errors",
-        names: &["{pool}", "{node}"],
         command: "pool clear-errors {pool} --node {node}",
         confirm: Some("{pool}"),
         ..ON_NODE
@@ -240,7 +222,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete {pool} on {node}",
         description: "The pool must have no replicas.",
         operation: "pools_delete",
-        names: &["{pool}", "{node}"],
         command: "pool delete {pool} --node {node}",
         confirm: Some("{pool}"),
         ..ON_NODE
@@ -262,7 +243,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change the tenant {tenant}",
         description: "Existing volumes and snapshots are not affected.",
         operation: "tenants_set",
-        names: &["{tenant}"],
         command: "tenant set {tenant}",
         fields: TENANT_FIELDS.split_at(1).1,
         current: "tenants_get",
@@ -292,7 +272,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the tenant {tenant}",
         description: "It must have no volumes, snapshots or nodes. Its tokens are revoked.",
         operation: "tenants_delete",
-        names: &["{tenant}"],
         command: "tenant delete {tenant}",
         confirm: Some("{tenant}"),
         page: "/ui/tenants",
@@ -326,7 +305,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Revoke the token {token}",
         description: "Clients and console sessions that use it lose access immediately.",
         operation: "tokens_delete",
-        names: &["{token}"],
         command: "token delete {token}",
         confirm: Some("{token}"),
         page: "/ui/tokens",
@@ -338,7 +316,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Revoke a session of {user}",
         description: "Its user loses access immediately, but can log in again.",
         operation: "sessions_delete",
-        names: &["{session}"],
         command: "session delete {session}",
         page: "/ui/sessions",
         ..DEFAULTS
@@ -360,7 +337,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Make {controller} the leader",
         description: "Attached volumes are not affected.",
         operation: "controllers_transfer_leader",
-        names: &["{controller}"],
         command: "controller transfer-leader {controller}",
         page: "/ui/controllers",
         ..DEFAULTS

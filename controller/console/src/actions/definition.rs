@@ -44,7 +44,7 @@ pub(super) struct Action {
     pub(super) description: &'static str,
     /// The ID of the API operation. It also decides who is offered the action.
     pub(super) operation: &'static str,
-    /// The names by which the operation finds its object.
+    /// The names by which the operation finds its object, if they are not the parameters in its path.
     pub(super) names: &'static [&'static str],
     /// Whether the request sets `force`.
     pub(super) is_forced: bool,
@@ -125,8 +125,10 @@ impl Action {
     }
 
     fn call_to(&self, operation: &str, params: &Params) -> api::Result<Call<()>> {
-        let names: Vec<_> = self.names.iter().map(|name| fill_text(name, params)).collect();
-        api::operation(operation, &names)
+        let mut names = self.names.iter();
+        api::operation(operation, |variable| {
+            fill_text(names.next().unwrap_or(&variable), params)
+        })
     }
 
     /// The call that reads the object of an edit form.

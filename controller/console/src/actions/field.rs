@@ -109,6 +109,14 @@ pub(super) const fn required(
     }
 }
 
+const CRON_EXAMPLES: &[(&str, &str)] = &[
+    ("0 * * * *", "Every hour"),
+    ("0 */6 * * *", "Every 6 hours"),
+    ("0 2 * * *", "Every day at 02:00"),
+    ("0 2 * * 0", "Every Sunday at 02:00"),
+    ("0 2 1 * *", "On the first of each month at 02:00"),
+];
+
 /// The field for a setting that the cluster stores.
 pub(super) const fn setting(of: settings::Kind, name: &str) -> Field {
     of_setting(of.setting(name))
@@ -146,7 +154,15 @@ pub(super) const fn form<const N: usize>(of: settings::Kind) -> [Field; N] {
 
 const fn of_setting(setting: &Setting) -> Field {
     let kind = match setting.ty {
+        Type::Text if let Some(list) = setting.refers_to => match list {
+            settings::Kind::Class => Kind::NameFrom("classes_list"),
+            settings::Kind::Remote => Kind::NameFrom("remotes_list"),
+            settings::Kind::Tenant => Kind::NameFrom("tenants_list"),
+            settings::Kind::Volume => Kind::VolumeName,
+            _ => Kind::Text,
+        },
         Type::Checked(_) if setting.name.eq_ignore_ascii_case("pool") => Kind::NameFrom("pools_list"),
+        Type::Checked(_) if setting.name.eq_ignore_ascii_case("cron") => Kind::Suggested(CRON_EXAMPLES),
         Type::Text | Type::Checked(_) => Kind::Text,
         Type::Choice(words) => Kind::OneOf(words),
         Type::Flag => Kind::Switch,
@@ -225,6 +241,15 @@ fn property_changes(old: &str, new: &str) -> Result<BTreeMap<String, String>, St
 impl Field {
     pub(super) const fn at(self, path: &'static str) -> Self {
         Self { path, ..self }
+    }
+
+    /// The field of a form that changes only this setting.
+    pub(super) const fn alone(self, hint: &'static str) -> Self {
+        Self {
+            is_required: true,
+            hint,
+            ..self
+        }
     }
 
     pub(super) const fn entered_as(self, kind: Kind) -> Self {

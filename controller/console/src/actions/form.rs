@@ -132,11 +132,14 @@ struct Named {
 }
 
 async fn named(session: &Session, list: &str) -> api::Result<Vec<Named>> {
-    session.api.list(api::operation(list, &[])?.returning()).await
+    session
+        .api
+        .list(api::operation(list, str::to_owned)?.returning())
+        .await
 }
 
 /// The parameters that the link to the form supplies.
-fn hidden_names(action: &Action) -> BTreeSet<&'static str> {
+pub(super) fn hidden_names(action: &Action) -> BTreeSet<&'static str> {
     let templates = [action.title, action.command, action.page];
     let parts = templates
         .into_iter()

@@ -27,7 +27,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Declare {node} lost",
         description: "Its replicas are given up, and rebuilt on other nodes now. Do this only if it will not return.",
         operation: "nodes_lost",
-        names: &["{node}"],
         command: "node lost {node}",
         confirm: Some("{node}"),
         ..REBUILD
@@ -38,7 +37,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Replace the disk of {pool} on {node}",
         description: "The replicas on the old disk are given up and rebuilt. Give a directory or unused disks.",
         operation: "pools_replace",
-        names: &["{pool}", "{node}"],
         command: "pool replace {pool} --node {node}",
         fields: &[
             optional(
@@ -65,7 +63,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Scrub {volume}",
         description: "All replicas and snapshots are verified, and damage is repaired. Volumes stay in use.",
         operation: "volumes_scrub",
-        names: &["{volume}"],
         command: "volume scrub {volume}",
         fields: &[
             optional(
@@ -85,7 +82,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Stop the scrub of {volume}",
         description: "The repairs that it has made are kept.",
         operation: "volumes_scrub_cancel",
-        names: &["{volume}"],
         command: "volume scrub {volume} --cancel",
         ..ON_VOLUME
     },

@@ -119,7 +119,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the mirror group {group}",
         description: "The mirrors of its members are deleted too. Their volumes, snapshots and backups are kept.",
         operation: "mirror_groups_delete",
-        names: &["{group}"],
         command: "mirror delete --group {group}",
         confirm: Some("{group}"),
         ..ON_MIRRORS
@@ -186,7 +185,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the mirror {mirror}",
         description: "Its volume, snapshots and backups are kept. A standby is no longer updated.",
         operation: "mirrors_delete",
-        names: &["{mirror}"],
         command: "mirror delete {mirror}",
         confirm: Some("{mirror}"),
         ..ON_MIRRORS

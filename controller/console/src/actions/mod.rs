@@ -258,14 +258,25 @@ mod tests {
     fn every_action_is_the_operation_that_it_names() {
         let params = Params::default();
         for action in all() {
-            let names: Vec<_> = action.names.iter().map(|_| "x".to_owned()).collect();
-            let method = api::operation(action.operation, &names).unwrap().method;
+            let mut names = action.names.iter();
+            let is_in_form = |variable: &str| {
+                let template = names.next().unwrap_or(&variable);
+                let name = template.split(['{', '}']).nth(1).unwrap();
+                let is_field = action.fields.iter().any(|field| field.name == name);
+                assert!(
+                    is_field || form::hidden_names(action).contains(name),
+                    "{}: {name}",
+                    action.id
+                );
+                name.to_owned()
+            };
+            let method = api::operation(action.operation, is_in_form).unwrap().method;
             if !action.current.is_empty() {
                 assert_eq!(action.read_current(&params).unwrap().method, Method::GET);
             }
             for field in action.fields {
                 if let field::Kind::NameFrom(list) = field.kind {
-                    assert_eq!(api::operation(list, &[]).unwrap().method, Method::GET);
+                    assert_eq!(api::operation(list, str::to_owned).unwrap().method, Method::GET);
                 }
             }
             assert!(

@@ -5,24 +5,16 @@ use stor_api::objects::SCHEDULE_PROPERTY;
 use stor_client::settings::Kind::Schedule;
 
 use super::definition::{Action, DEFAULTS};
-use super::field::Kind::{NameFrom, Suggested, VolumeName, YesNo};
-use super::field::{Field, required, setting};
+use super::field::Kind::{NameFrom, YesNo};
+use super::field::{Field, form, form_len, required, setting};
 
 const CHANGE: Action = Action {
     operation: "schedules_set",
-    names: &["{schedule}"],
     page: "/ui/schedules/{schedule}",
     ..DEFAULTS
 };
-const CLASS: Field = setting(Schedule, "class").entered_as(NameFrom("classes_list"));
-const VOLUME: Field = setting(Schedule, "volume").entered_as(VolumeName);
-const CRON: Field = setting(Schedule, "cron").entered_as(Suggested(&[
-    ("0 * * * *", "Every hour"),
-    ("0 */6 * * *", "Every 6 hours"),
-    ("0 2 * * *", "Every day at 02:00"),
-    ("0 2 * * 0", "Every Sunday at 02:00"),
-    ("0 2 1 * *", "On the first of each month at 02:00"),
-]));
+const CLASS: Field = setting(Schedule, "class");
+const VOLUME: Field = setting(Schedule, "volume");
 
 pub(super) const ACTIONS: &[Action] = &[
     Action {
@@ -33,24 +25,7 @@ pub(super) const ACTIONS: &[Action] = &[
                       With a remote, the numbers count backups.",
         operation: "schedules_create",
         command: "schedule create {name}",
-        fields: &[
-            setting(Schedule, "name"),
-            CRON,
-            setting(Schedule, "time_zone"),
-            VOLUME,
-            CLASS,
-            setting(Schedule, "selector"),
-            setting(Schedule, "catalogue"),
-            setting(Schedule, "remote").entered_as(NameFrom("remotes_list")),
-            setting(Schedule, "freeze"),
-            setting(Schedule, "group"),
-            setting(Schedule, "keep"),
-            setting(Schedule, "keep_daily"),
-            setting(Schedule, "keep_weekly"),
-            setting(Schedule, "keep_monthly"),
-            setting(Schedule, "verify_every"),
-            setting(Schedule, "full_every"),
-        ],
+        fields: &form::<{ form_len(Schedule) }>(Schedule),
         page: "/ui/schedules",
         ..DEFAULTS
     },
@@ -60,7 +35,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Add {volume} to a schedule",
         description: "The volume joins the schedule through a property, and leaves the one that it had joined before.",
         operation: "volumes_change",
-        names: &["{volume}"],
         command: "volume set {volume} --property stor/schedule={schedule}",
         fields: &[required(
             "schedule",
@@ -79,7 +53,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the schedule {schedule}",
         description: "Its snapshots and backups are kept, and are no longer pruned.",
         operation: "schedules_delete",
-        names: &["{schedule}"],
         command: "schedule delete {schedule}",
         confirm: Some("{schedule}"),
         page: "/ui/schedules",
@@ -95,7 +68,7 @@ pub(super) const ACTIONS: &[Action] = &[
         fields: &[
             Field {
                 is_required: false,
-                ..CRON
+                ..setting(Schedule, "cron")
             },
             setting(Schedule, "time_zone"),
             // A new target replaces the old one, which needs no reset.
@@ -137,7 +110,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Run the schedule {schedule}",
         description: "The run counts for retention like any other.",
         operation: "schedules_run",
-        names: &["{schedule}"],
         command: "schedule run {schedule}",
         ..CHANGE
     },

@@ -51,7 +51,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Change target {target}",
         description: "An initiator needs its new secret when it next connects, as it does in a failover.",
         operation: "targets_set",
-        names: &["{target}"],
         command: "target set {target}",
         fields: &[
             optional("allow", "Add initiators", List, "--allow", ""),
@@ -75,7 +74,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Secrets of target {target}",
         description: "Each initiator authenticates with its own name and its secret.",
         operation: "targets_secrets",
-        names: &["{target}"],
         command: "target describe {target} --show-secrets",
         then: Then::ShowTargetSecrets,
         ..ON_TARGET
@@ -86,7 +84,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Move target {target}",
         description: "The initiators pause until they have reconnected.",
         operation: "targets_move",
-        names: &["{target}"],
         command: "target move {target}",
         fields: &[required(
             "node",
@@ -103,7 +100,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete target {target}",
         description: "Connected initiators lose the disk. The volume is kept.",
         operation: "targets_delete",
-        names: &["{target}"],
         command: "target delete {target}",
         confirm: Some("{target}"),
         then: Then::Open("/ui/targets"),

@@ -1,12 +1,13 @@
-//! The edit forms of a volume. The API changes one setting in each request.
+//! The edit forms of a volume.
+
+use stor_client::settings::Kind::Volume;
 
 use super::definition::{Action, DEFAULTS};
-use super::field::Kind::{NameFrom, Number, OneOf, PropertyLines, Rate, Size};
-use super::field::{optional, required};
+use super::field::Kind::{PropertyLines, Size};
+use super::field::{optional, required, setting};
 
 const CHANGE: Action = Action {
     operation: "volumes_change",
-    names: &["{volume}"],
     command: "volume set {volume}",
     current: "volumes_get",
     page: "/ui/volumes/{volume}",
@@ -49,16 +50,9 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Set the checksums of {volume}",
         description: "With checksums, every read is checked, and damage is repaired. The volume may be in use.",
         operation: "volumes_checksums",
-        names: &["{volume}"],
-
-        fields: &[required(
-            "checksums",
-            "Checksums",
-            OneOf(&["on", "off"]),
-            "--checksums",
-            "choose a setting",
-        )
-        .at("checksums/state")],
+        fields: &[setting(Volume, "checksums")
+            .alone("choose a setting")
+            .at("checksums/state")],
         ..CHANGE
     },
     Action {
@@ -66,20 +60,7 @@ pub(super) const ACTIONS: &[Action] = &[
         label: "Set limits",
         title: "Set the rate limits of {volume}",
         description: "0 removes a limit. A lower ceiling of the class or the tenant still applies.",
-        fields: &[
-            optional("iops", "IOPS", Number, "--iops", "no limit")
-                .at("limits/iops")
-                .reset_to("0"),
-            optional(
-                "bytes_per_second",
-                "Bandwidth per second",
-                Rate,
-                "--bandwidth",
-                "no limit",
-            )
-            .at("limits/bytes_per_second")
-            .reset_to("0"),
-        ],
+        fields: &[setting(Volume, "iops"), setting(Volume, "bandwidth")],
         replaces_all: true,
         body: |limits| serde_json::json!({"limits": limits}),
         ..CHANGE
@@ -89,13 +70,7 @@ pub(super) const ACTIONS: &[Action] = &[
         label: "Set class",
         title: "Set the class of {volume}",
         description: "Its replica count and placement rules replace the present ones. Replicas are added, moved or removed.",
-        fields: &[required(
-            "class",
-            "Class",
-            NameFrom("classes_list"),
-            "--class",
-            "choose a class",
-        )],
+        fields: &[setting(Volume, "class").alone("choose a class")],
         ..CHANGE
     },
     Action {
@@ -104,8 +79,7 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Set the replica count of {volume}",
         description: "Replicas are added by the placement rules, or the least useful ones are removed.",
         operation: "volumes_replica_count",
-        names: &["{volume}"],
-        fields: &[required("replicas", "Replicas", Number, "--replicas", "3")],
+        fields: &[setting(Volume, "replicas").alone("3")],
         ..CHANGE
     },
     Action {
@@ -113,13 +87,7 @@ pub(super) const ACTIONS: &[Action] = &[
         label: "Set minimum",
         title: "Set the minimum of in-sync replicas of {volume}",
         description: "With fewer replicas in sync, I/O is suspended.",
-        fields: &[required(
-            "min_in_sync",
-            "Minimum in sync",
-            Number,
-            "--min-in-sync",
-            "2",
-        )],
+        fields: &[setting(Volume, "min_in_sync").alone("2")],
         ..CHANGE
     },
 ];

@@ -2,16 +2,23 @@
 
 use serde_json::json;
 use stor_api::name::TransportKind;
+use stor_client::settings::Kind::Volume;
 
 use super::definition::{Action, DEFAULTS, Then};
-use super::field::Kind::{List, NameFrom, Number, OneOf, QuerySwitch, Size, Switch, Text};
-use super::field::{Field, fixed, optional, required};
+use super::field::Kind::{NameFrom, Number, OneOf, QuerySwitch, Switch, Text};
+use super::field::{Field, fixed, form, form_len, optional, required, setting};
 
 const ON_VOLUME: Action = Action {
     page: "/ui/volumes/{volume}",
     ..DEFAULTS
 };
 const NEW_NAME: Field = required("name", "Name of the new volume", Text, "", "db1-copy");
+const COPY: &[Field] = &[
+    NEW_NAME,
+    setting(Volume, "class"),
+    setting(Volume, "replicas"),
+    setting(Volume, "pool"),
+];
 
 pub(super) const ACTIONS: &[Action] = &[
     Action {
@@ -22,36 +29,7 @@ pub(super) const ACTIONS: &[Action] = &[
                       storctl volume create --encrypt, because a controller must never see a key.",
         operation: "volumes_create",
         command: "volume create {name} {size_bytes}",
-        fields: &[
-            required("name", "Name", Text, "", "db1"),
-            required("size_bytes", "Size", Size, "", "10Gi"),
-            optional("class", "Class", NameFrom("classes_list"), "--class", "none"),
-            optional(
-                "replicas",
-                "Replicas",
-                Number,
-                "--replicas",
-                "from the class, or 2",
-            ),
-            optional("pool", "Pool", NameFrom("pools_list"), "--pool", "any"),
-            optional("tags", "Pool tags", List, "--tag", "nvme"),
-            optional("spread", "Spread over node property", Text, "--spread", "zone"),
-            optional(
-                "sector_size",
-                "Sector size in bytes",
-                Number,
-                "--sector-size",
-                "512, or 4096 by default",
-            ),
-            optional(
-                "checksums",
-                "Checksums",
-                OneOf(&["on", "off"]),
-                "--checksums",
-                "from the class, or on",
-            ),
-            optional("tenant", "Tenant", NameFrom("tenants_list"), "--tenant", "none"),
-        ],
+        fields: &form::<{ form_len(Volume) }>(Volume),
         page: "/ui/volumes",
         then: Then::Open("/ui/volumes/{name}"),
         ..DEFAULTS
@@ -62,7 +40,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Attach {volume}",
         description: "The volume becomes a block device on the node.",
         operation: "attachments_create",
-        names: &["{volume}"],
         command: "volume attach {volume}",
         fields: &[
             required("node", "Node", NameFrom("nodes_list"), "--node", "choose a node"),
@@ -90,7 +67,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Detach {volume} from {node}",
         description: "The device is removed from the node. Unmount it there first.",
         operation: "attachments_delete",
-        names: &["{volume}", "{node}"],
         command: "volume detach {volume} --node {node}",
         ..ON_VOLUME
     },
@@ -100,7 +76,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Detach {volume}",
         description: "The devices are removed from the node. Unmount them there first.",
         operation: "attachments_delete",
-        names: &["{volume}", "{node}"],
         command: "volume detach {volume}",
         fields: &[required(
             "node",
@@ -117,7 +92,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Accept the lost sectors of {volume}",
         description: "Reads of sectors that are damaged on every replica will return wrong data. This cannot be undone.",
         operation: "volumes_scrub_accept",
-        names: &["{volume}"],
         command: "volume scrub {volume} --accept",
         fields: &[optional(
             "prefer",
@@ -135,9 +109,8 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Clone {volume}",
         description: "The new volume starts with the current contents, and is independent afterwards.",
         operation: "volumes_clone",
-        names: &["{volume}"],
         command: "volume clone {volume} {name}",
-        fields: &[NEW_NAME],
+        fields: COPY,
         then: Then::Open("/ui/volumes?search={name}&source={volume}"),
         ..ON_VOLUME
     },
@@ -147,7 +120,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Rename {volume}",
         description: "The volume must be detached. Its snapshots, schedules and backups follow it.",
         operation: "volumes_rename",
-        names: &["{volume}"],
         command: "volume rename {volume} {name}",
         fields: &[required("name", "New name", Text, "", "db2")],
         then: Then::Open("/ui/volumes/{name}"),
@@ -159,7 +131,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Protect {volume}",
         description: "The volume cannot be deleted or rolled back until the protection is lifted.",
         operation: "volumes_protect",
-        names: &["{volume}"],
         command: "volume set {volume} --protect",
         ..ON_VOLUME
     },
@@ -169,7 +140,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Lift the protection of {volume}",
         description: "The volume can be deleted and rolled back again.",
         operation: "volumes_unprotect",
-        names: &["{volume}"],
         command: "volume set {volume} --no-protect",
         ..ON_VOLUME
     },
@@ -179,7 +149,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Accept that {volume} has no backups",
         description: "This ends the warning that the name had scheduled backups, and has none now.",
         operation: "volumes_accept_no_backups",
-        names: &["{volume}"],
         command: "volume set {volume} --accept-no-backups",
         ..ON_VOLUME
     },
@@ -189,7 +158,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete {volume}",
         description: "The volume can no longer be used. Unless the trash is turned off, that can be undone for a time.",
         operation: "volumes_delete",
-        names: &["{volume}"],
         command: "volume delete {volume}",
         fields: &[optional(
             "snapshots",
@@ -208,7 +176,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete {volume} and keep its snapshots",
         description: "The volume can no longer be attached, and is deleted with its last snapshot.",
         operation: "volumes_retire",
-        names: &["{volume}"],
         command: "volume delete {volume} --keep-snapshots",
         confirm: Some("{volume}"),
         then: Then::Open("/ui/snapshots"),
@@ -220,7 +187,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Add a replica to {volume}",
         description: "The data is copied while the volume is in use.",
         operation: "replicas_create",
-        names: &["{volume}"],
         command: "replica add {volume}",
         fields: &[
             optional("node", "Node", NameFrom("nodes_list"), "--node", "automatic"),
@@ -240,7 +206,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Move the replica of {volume} off {from}",
         description: "The old replica is removed once the new one is in sync.",
         operation: "replicas_create",
-        names: &["{volume}"],
         command: "replica move {volume} --from {from}",
         fields: &[
             fixed("replaces", Number),
@@ -267,7 +232,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Remove the replica of {volume} on {node}",
         description: "The volume keeps one replica fewer.",
         operation: "replicas_delete",
-        names: &["{volume}", "{replica}"],
         command: "replica remove {volume} --id {replica}",
         confirm: Some("{volume}/{node}"),
         ..ON_VOLUME
@@ -301,7 +265,7 @@ pub(super) const ACTIONS: &[Action] = &[
         operation: "snapshots_restore",
         names: &["{volume}", "{snapshot}"],
         command: "snapshot restore {volume}@{snapshot} {name}",
-        fields: &[NEW_NAME],
+        fields: COPY,
         then: Then::Open("/ui/volumes/{name}"),
         ..ON_VOLUME
     },

@@ -52,7 +52,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Test the webhook {webhook}",
         description: "The leader sends one test message.",
         operation: "webhooks_test",
-        names: &["{webhook}"],
         command: "webhook test {webhook}",
         then: Then::CheckDelivery,
         ..ON_WEBHOOKS
@@ -63,7 +62,6 @@ pub(super) const ACTIONS: &[Action] = &[
         title: "Delete the webhook {webhook}",
         description: "Its receiver gets no more messages. The cluster forgets its URL and its secret.",
         operation: "webhooks_delete",
-        names: &["{webhook}"],
         command: "webhook delete {webhook}",
         confirm: Some("{webhook}"),
         ..ON_WEBHOOKS

@@ -6,9 +6,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 use stor_api::calls;
-use stor_api::name::of_clone;
 use stor_api::objects::{self, RestoreSpec};
-use stor_api::reads;
 use stor_client::goal::{GoalState, Poller, Unmet};
 use stor_client::volume::Cloning;
 
@@ -185,7 +183,7 @@ pub(super) async fn clone(client: &Client, name: &str, input: &Input<'_>) -> Res
     }
     let mut poller = Poller::new(CLONE_WAIT);
     loop {
-        let cloning = cloning(client, &source.key, &target).await?;
+        let cloning = Cloning::read(client, &source.key, &target.key).await?;
         let has_volume = matches!(cloning.clone().placed(), GoalState::Done(_));
         match poller.step(cloning.cleaned_up()).await {
             Ok(None) => {}
@@ -214,20 +212,9 @@ pub(super) async fn clone(client: &Client, name: &str, input: &Input<'_>) -> Res
     Ok(reply)
 }
 
-async fn cloning<'a>(client: &Client, source: &'a str, target: &'a Definition) -> Result<Cloning<'a>> {
-    Ok(Cloning {
-        source,
-        name: &target.key,
-        snapshot: client
-            .find(reads::snapshot(source, &of_clone(&target.key)))
-            .await?,
-        volume: target.find_volume(client).await?,
-    })
-}
-
 pub(super) async fn clone_status(client: &Client, name: &str, target: &str) -> Result<Reply> {
     let target = Definition::get(client, target).await?;
-    let status = match cloning(client, &crate::input::stor_name(name)?, &target)
+    let status = match Cloning::read(client, &crate::input::stor_name(name)?, &target.key)
         .await?
         .created()
     {

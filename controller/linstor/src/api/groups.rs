@@ -3,6 +3,7 @@
 use serde::Deserialize;
 use stor_api::calls;
 use stor_api::objects::{ClassChange, ClassSpec};
+use stor_client::transport::Transport as _;
 
 use super::check_volume_number;
 use crate::client::Client;

@@ -6,6 +6,7 @@ use stor_api::objects::{Controller, JoinTokenSpec, MemberRole, NodeChange, NodeK
 use stor_api::reads::{self, Filter};
 use stor_api::satellite_command;
 use stor_client::goal::Poller;
+use stor_client::transport::Transport as _;
 use stor_input::address::DATA_PORT;
 
 use crate::client::Client;

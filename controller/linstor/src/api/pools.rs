@@ -8,6 +8,7 @@ use stor_api::calls;
 use stor_api::objects::{PoolChange, PoolSpec, PoolState};
 use stor_api::reads;
 use stor_client::goal::Poller;
+use stor_client::transport::Transport as _;
 
 use crate::client::{Client, step};
 use crate::input::{Flag, Input, stor_name};

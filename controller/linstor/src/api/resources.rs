@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use stor_api::calls;
 use stor_api::objects::ReplicaSpec;
+use stor_client::transport::Transport as _;
 
 use super::views::no_volume;
 use crate::client::Client;

@@ -6,7 +6,9 @@ use serde::Deserialize;
 use stor_api::calls;
 use stor_api::objects::{SnapshotSpec, SnapshotState, SnapshotsSpec};
 use stor_api::reads;
+use stor_client::goal::Poller;
 use stor_client::snapshot;
+use stor_client::transport::Transport as _;
 
 use crate::client::{Client, unmet};
 use crate::input::{Input, stor_name};
@@ -166,7 +168,8 @@ async fn take(client: &Client, requests: &[Create]) -> Result<Reply> {
     }
     for (volume, name, _) in &planned {
         let title = format!("{volume}@{name}");
-        let ready = client.wait_for(WORK_TIMEOUT, reads::snapshot(volume, name), |found| {
+        let mut poller = Poller::new(WORK_TIMEOUT);
+        let ready = poller.watch(client, reads::snapshot(volume, name), |found| {
             snapshot::ready(&title, found)
         });
         ready
@@ -194,8 +197,8 @@ pub(super) async fn delete(client: &Client, name: &str, snapshot: &str, input: &
         .delete(calls::delete_snapshot(&found.native.volume, &found.native.name))
         .await?;
     let read = reads::snapshot(&found.native.volume, &found.native.name);
-    if client
-        .wait_for(DELETION_TIMEOUT, read, snapshot::deleted)
+    if Poller::new(DELETION_TIMEOUT)
+        .watch(client, read, snapshot::deleted)
         .await?
         .is_err()
     {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::objects::{Replica, Volume, VolumeState};
 use stor_api::reads::{self, Filter};
+use stor_client::transport::Transport as _;
 
 use super::controller::ControllerRecord;
 use super::group::{DEFAULT_GROUP, DEFAULT_KEY, Group};

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::objects::Class;
 use stor_api::reads;
+use stor_client::transport::Transport as _;
 
 use super::filter::{Filter, Rules};
 use super::{spelling, uuid};

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use stor_api::name;
 use stor_api::objects::{self, NodeKind, NodeLeaving, NodeState};
 use stor_api::reads;
+use stor_client::transport::Transport as _;
 
 use super::{flags, spelling, uuid};
 use crate::client::{Client, Record};

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::objects::{self, PoolState};
 use stor_api::reads;
+use stor_client::transport::Transport as _;
 
 use super::{spelling, uuid};
 use crate::client::{Client, Record};

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use stor_api::objects::{self, SnapshotCopyState, SnapshotState};
 use stor_api::reads::{self, Filter};
+use stor_client::transport::Transport as _;
 
 use super::definition::Definition;
 use super::inventory::Inventory;

@@ -3,6 +3,7 @@
 use stor_api::calls;
 use stor_api::objects::{Replica, Volume, VolumeState};
 use stor_client::goal::{GoalState, Poller};
+use stor_client::transport::Transport as _;
 use stor_client::volume;
 
 use super::DELETION_TIMEOUT;

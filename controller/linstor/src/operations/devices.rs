@@ -20,6 +20,7 @@ use stor_api::objects::{
 };
 use stor_client::attachment;
 use stor_client::goal::Poller;
+use stor_client::transport::Transport as _;
 
 use super::WORK_TIMEOUT;
 use super::placement::wait_until_created;

@@ -8,6 +8,8 @@ use stor_api::objects::{
     Pool, ReplicaCountChange, ReplicaSpec, RestoreSpec, Volume, VolumeSpec, VolumeState,
 };
 use stor_api::reads;
+use stor_client::goal::Poller;
+use stor_client::transport::Transport as _;
 use stor_client::volume;
 
 use super::WORK_TIMEOUT;
@@ -292,7 +294,8 @@ pub(crate) async fn set_replica_count(
 /// Waits until the storage of every replica exists. As in LINSTOR, a resync continues afterwards.
 pub(crate) async fn wait_until_created(client: &Client, definition: &Definition) -> Result<Volume> {
     let (name, read) = (definition.name(), reads::volume(&definition.key));
-    let created = client.wait_for(WORK_TIMEOUT, read, |found| {
+    let mut poller = Poller::new(WORK_TIMEOUT);
+    let created = poller.watch(client, read, |found| {
         volume::created_on_all_nodes(&definition.key, found)
     });
     created

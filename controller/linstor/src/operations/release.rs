@@ -11,6 +11,7 @@ use stor_api::calls;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, ReplicaState, Volume};
 use stor_client::attachment;
 use stor_client::goal::{GoalState, Poller};
+use stor_client::transport::Transport as _;
 
 use crate::client::{Client, step};
 use crate::model::definition::{Definition, DefinitionRecord};

@@ -25,37 +25,28 @@ use crate::problem::{Denied, Failure};
 #[derive(Debug)]
 pub(crate) struct Operation {
     /// The operation id in the OpenAPI document.
-    pub(crate) id: String,
+    pub(crate) id: &'static str,
     pub(crate) method: Method,
     /// The route pattern.
     pub(crate) path: String,
     pub(crate) requirement: Requirement,
 }
 
-/// Whether tenants may run an operation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum TenantAccess {
-    NoTenants,
-    OwnObjects,
-}
-
 /// The roles that may run an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Requirement {
     pub(crate) min_role: Role,
-    pub(crate) tenants: TenantAccess,
-    /// Whether the role `join` may run it.
-    pub(crate) joins: bool,
+    /// Which of `tenant` and `join` may run it too. A tenant sees only its own objects, and the handler limits what
+    /// `join` may change.
+    pub(crate) others: &'static [Role],
 }
 
 impl Requirement {
     /// Requires the given role or a higher one. Tenants are not allowed.
     pub(crate) fn role(min_role: Role) -> Self {
-        let tenants = TenantAccess::NoTenants;
         Self {
             min_role,
-            tenants,
-            joins: false,
+            others: &[],
         }
     }
 
@@ -99,8 +90,7 @@ impl Requirement {
 
     pub(crate) fn is_met(self, role: Role) -> bool {
         match role {
-            Role::Join => self.joins,
-            Role::Tenant => self.tenants == TenantAccess::OwnObjects,
+            Role::Join | Role::Tenant => self.others.contains(&role),
             Role::Viewer | Role::Operator | Role::Admin => role >= self.min_role,
         }
     }
@@ -204,9 +194,9 @@ pub(crate) struct Authorizer {
 }
 
 impl Authorizer {
-    pub(crate) fn new(cluster: Arc<Cluster>, denials: DenialLog, operations: Vec<Operation>) -> Self {
-        let entry = |one: Operation| ((one.method.to_string(), one.path), one.requirement);
-        let requirements = operations.into_iter().map(entry).collect();
+    pub(crate) fn new(cluster: Arc<Cluster>, denials: DenialLog, operations: &[Operation]) -> Self {
+        let entry = |one: &Operation| ((one.method.to_string(), one.path.clone()), one.requirement);
+        let requirements = operations.iter().map(entry).collect();
         Self {
             cluster,
             denials,
@@ -285,23 +275,32 @@ pub(crate) async fn check(
 mod tests {
     use super::*;
     use crate::auth::authenticate::is_public;
+    use crate::handlers::{leader_routes, local_routes};
+    use crate::routes::Endpoint;
+
+    fn operations() -> Vec<Operation> {
+        let (leader, local) = (leader_routes(), local_routes());
+        let local = local.iter().filter_map(Endpoint::operation);
+        leader
+            .iter()
+            .filter_map(Endpoint::operation)
+            .chain(local)
+            .collect()
+    }
 
     #[test]
     fn operations_of_administrators() {
-        let (_, operations) = crate::handlers::openapi::generated();
-        let mut admin: Vec<_> = operations
-            .iter()
-            .filter(|one| one.requirement.min_role == Role::Admin)
-            .collect();
-        admin.sort_by_key(|one| &one.path);
-        let admin: Vec<&str> = admin.iter().map(|one| one.id.as_str()).collect();
+        let mut admin = operations();
+        admin.retain(|one| one.requirement.min_role == Role::Admin);
+        admin.sort_by_key(|one| (one.path.clone(), one.id));
+        let admin: Vec<&str> = admin.iter().map(|one| one.id).collect();
         insta::assert_snapshot!(admin.join("\n"));
     }
 
     #[test]
     fn public_paths_match_public_operations() {
-        let (document, operations) = crate::handlers::openapi::generated();
-        for path in document.paths.paths.keys() {
+        let operations = operations();
+        for path in crate::openapi()["paths"].as_object().unwrap().keys() {
             assert_eq!(
                 is_public(path),
                 operations.iter().all(|one| one.path != *path),

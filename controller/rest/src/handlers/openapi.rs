@@ -1,19 +1,16 @@
-//! The OpenAPI document: what utoipa generates from the handlers, completed by the rules that hold for all
-//! operations, so that the handler attributes need not repeat them.
+//! The OpenAPI document: the rows of the route tables, completed by the rules that hold for all operations.
 
-use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
 use stor_api::name::MAX_NAME;
 use stor_api::objects::Plan;
-use stor_api::problem::CONTENT_TYPE;
-use utoipa::OpenApi;
+use stor_api::problem::{CONTENT_TYPE, Problem};
 
-use super::{leader_routes, local_routes};
-use crate::auth::authorize::Operation;
+use crate::handlers::{leader_routes, local_routes};
+use crate::routes::Endpoint;
+use crate::routes::content::{Description, JSON, content};
 
 /// Name of the security scheme. Each operation lists its required roles under this name.
 const SECURITY_SCHEME: &str = "token";
-const JSON: &str = "application/json";
 /// The form of a name that [`stor_api::name::check`] accepts.
 const NAME_PATTERN: &str = r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$";
 /// The path parameters and request fields that hold the name of an object.
@@ -32,108 +29,129 @@ const NAME_FIELDS: [&str; 12] = [
     "volume",
 ];
 
-#[derive(OpenApi)]
-#[openapi(
-    components(schemas(Plan)),
-    info(
-        title = "Stor",
-        description = "Replicated block storage. Sizes are in bytes, and times are RFC 3339 in UTC. Create requests \
-             are idempotent by name, and every request is safe to retry. Errors are returned as \
-             application/problem+json. With `?watch=1`, any GET streams a new response whenever the result \
-             changes (server-sent events)."
-    )
-)]
-struct Document;
-
-/// Returns the document as utoipa generates it, and the operations that need authentication.
-pub(crate) fn generated() -> (utoipa::openapi::OpenApi, Vec<Operation>) {
-    let (_, mut document, mut operations) = leader_routes(Some(Document::openapi())).into_parts();
-    let (_, local_document, local_operations) = local_routes(Some(Document::openapi())).into_parts();
-    document.merge(local_document);
-    operations.extend(local_operations);
-    (document, operations)
-}
+const INTRODUCTION: &str = "Replicated block storage. Sizes are in bytes, and times are RFC 3339 in UTC. Create \
+    requests are idempotent by name, and every request is safe to retry. Errors are returned as \
+    application/problem+json. With `?watch=1`, any GET streams a new response whenever the result changes \
+    (server-sent events).";
 
 /// Returns the OpenAPI document of all routes on the API address.
 pub fn openapi() -> Value {
-    let (document, operations) = generated();
-    let mut document = json!(document);
-    for operation in values(document.get_mut("paths")).flat_map(|path| values(Some(path))) {
-        let id = operation.get("operationId").and_then(Value::as_str);
-        // Backups of the catalogue have a volume name that no volume can have.
-        let is_backup = id.is_some_and(|id| id.starts_with("backups_"));
-        // The name of an annotation can have two parts.
-        let is_annotation = id.is_some_and(|id| id.starts_with("annotations_"));
-        if let Some(guarded) = operations.iter().find(|one| Some(one.id.as_str()) == id) {
-            let roles = guarded.requirement.documented_roles();
-            set(operation, "security", json!([{ SECURITY_SCHEME: roles }]));
-        }
-        complete_responses(operation);
-        add_plan_response(operation);
-        let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
-        for parameter in parameters.into_iter().flatten() {
-            let is_name = !is_annotation && NAME_FIELDS.iter().any(|name| is(parameter, "name", name));
-            if is(parameter, "in", "path") && is_name && !(is_backup && is(parameter, "name", "volume")) {
-                require_name(parameter.get_mut("schema"));
-            }
-        }
-    }
+    let (mut paths, mut schemas) = (Map::new(), Map::new());
+    add_operations(&leader_routes(), &mut paths, &mut schemas);
+    add_operations(&local_routes(), &mut paths, &mut schemas);
+    complete_request_schemas(&mut schemas);
+    let (license, bearer) = (
+        env!("CARGO_PKG_LICENSE"),
+        json!({ "type": "http", "scheme": "bearer" }),
+    );
+    let mut document = json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Stor",
+            "description": INTRODUCTION,
+            "version": env!("CARGO_PKG_VERSION"),
+            "license": { "name": license, "identifier": license },
+        },
+        "paths": paths,
+        "components": { "schemas": schemas, "securitySchemes": { SECURITY_SCHEME: bearer } },
+    });
     allow_class_fields(&mut document);
-    if let Some(components) = document.get_mut("components") {
-        let bearer = json!({ SECURITY_SCHEME: { "type": "http", "scheme": "bearer" } });
-        set(components, "securitySchemes", bearer);
-        complete_request_schemas(components);
-    }
     document
 }
 
-/// Gives each response a description, and the error response its content type.
-fn complete_responses(operation: &mut Value) {
-    let responses = operation.get_mut("responses").and_then(Value::as_object_mut);
-    for (status, response) in responses.into_iter().flatten() {
-        let status = status.parse::<StatusCode>().ok();
-        if response.get("description").is_none_or(|text| text == "") {
-            let reason = status.and_then(|status| status.canonical_reason());
-            set(
-                response,
-                "description",
-                json!(reason.unwrap_or("The request failed")),
-            );
+fn add_operations<S: 'static>(
+    endpoints: &[Endpoint<S>],
+    paths: &mut Map<String, Value>,
+    schemas: &mut Map<String, Value>,
+) {
+    for endpoint in endpoints {
+        let row = &endpoint.row;
+        let names = row.path.split(['{', '}']).skip(1).step_by(2);
+        let mut description = Description {
+            parameters: names.map(|name| path_parameter(row.id, name)).collect(),
+            body: None,
+            responses: Map::new(),
+            schemas,
+        };
+        (endpoint.describe_inputs)(&mut description);
+        (row.describe)(&mut description);
+        add_common_responses(&mut description);
+        let mut parameters = description.parameters;
+        // All lists share their parameters, and this one is ignored by the others.
+        parameters.retain(|one| row.id == "volumes_list" || !is(one, "name", "no_backup_within"));
+        let lines: Vec<_> = row.doc.iter().map(|line| line.trim()).collect();
+        let text = lines.join("\n");
+        let (summary, details) = text.split_once("\n\n").unwrap_or((&text, ""));
+        let roles = endpoint.operation().map(|one| one.requirement.documented_roles());
+        let mut operation = json!({
+            "operationId": row.id,
+            "tags": [row.tag],
+            "summary": summary,
+            "description": (!details.is_empty()).then_some(details),
+            "security": roles.map(|roles| json!([{ SECURITY_SCHEME: roles }])),
+            "parameters": (!parameters.is_empty()).then_some(parameters),
+            "requestBody": description.body.map(|content| json!({ "content": content, "required": true })),
+            "responses": description.responses,
+        });
+        if let Value::Object(fields) = &mut operation {
+            fields.retain(|_, value| !value.is_null());
         }
-        if status.is_none()
-            && let Some(content) = response.get_mut("content").and_then(Value::as_object_mut)
-            && let Some(problem) = content.remove(JSON)
-        {
-            content.insert(CONTENT_TYPE.to_owned(), problem);
-        }
+        let path = paths.entry(endpoint.path()).or_insert_with(|| json!({}));
+        set(path, &row.method.as_str().to_lowercase(), operation);
     }
 }
 
-/// Declares the 200 response of a dry run, in addition to any other 200 response of the operation.
-fn add_plan_response(operation: &mut Value) {
-    let parameters = operation.get("parameters").and_then(Value::as_array);
-    if !parameters
-        .into_iter()
-        .flatten()
+/// The parameter `name` in the path of the operation `id`.
+fn path_parameter(id: &str, name: &str) -> Value {
+    let mut parameter =
+        json!({ "in": "path", "name": name, "required": true, "schema": { "type": "string" } });
+    match (id.split('_').next().unwrap_or_default(), name) {
+        ("annotations", "kind") => {
+            let kinds = "`volume`, `snapshot`, `class`, `node`, `pool` or `cluster`.";
+            set(&mut parameter, "description", kinds.into());
+        }
+        ("annotations", _) => {
+            let forms = "The object's name: `VOLUME@NAME` for a snapshot, `POOL@NODE` for a pool, and any name for \
+                         the cluster.";
+            set(&mut parameter, "description", forms.into());
+        }
+        (_, "replica") => set(
+            &mut parameter,
+            "schema",
+            json!(<u32 as utoipa::PartialSchema>::schema()),
+        ),
+        // Backups of the catalogue have a volume name that no volume can have.
+        ("backups", "volume") => {}
+        _ if NAME_FIELDS.contains(&name) => require_name(parameter.get_mut("schema")),
+        _ => {}
+    }
+    parameter
+}
+
+/// Declares the error response, and the 200 response of a dry run in addition to any other 200 response.
+fn add_common_responses(description: &mut Description<'_>) {
+    let problem = content(CONTENT_TYPE, &description.schema::<Problem>());
+    let failure = json!({ "description": "The request failed", "content": problem });
+    description.responses.insert("default".to_owned(), failure);
+    if !description
+        .parameters
+        .iter()
         .any(|one| is(one, "name", "dry_run"))
     {
         return;
     }
-    let Some(responses) = operation.get_mut("responses") else {
-        return;
+    let plan = description.schema::<Plan>();
+    let other = description.responses.remove("200").unwrap_or_default();
+    let schema = match other.pointer("/content/application~1json/schema") {
+        Some(existing) if *existing != plan => json!({ "anyOf": [existing, plan] }),
+        _ => plan,
     };
-    let plan = json!({ "$ref": "#/components/schemas/Plan" });
-    let existing = responses.pointer("/200/content/application~1json/schema");
-    let schema = match existing.filter(|existing| **existing != plan) {
-        Some(existing) => json!({ "anyOf": [existing, plan] }),
-        None => plan,
-    };
-    let description = match responses.pointer("/200/description").and_then(Value::as_str) {
+    let text = match other.get("description").and_then(Value::as_str) {
         Some(existing) => format!("{existing}. With `dry_run`, the plan"),
         None => "With `dry_run`, the plan".to_owned(),
     };
-    let response = json!({ "description": description, "content": { JSON: { "schema": schema } } });
-    set(responses, "200", response);
+    let response = json!({ "description": text, "content": content(JSON, &schema) });
+    description.responses.insert("200".to_owned(), response);
 }
 
 /// `Class` extends `ClassSpec`, which therefore cannot forbid other fields. The request forbids them instead.
@@ -148,9 +166,8 @@ fn allow_class_fields(document: &mut Value) {
 }
 
 /// Adds the name pattern to the required names of the create requests, and examples to the common ones.
-fn complete_request_schemas(components: &mut Value) {
-    let schemas = components.get_mut("schemas").and_then(Value::as_object_mut);
-    for (name, schema) in schemas.into_iter().flatten() {
+fn complete_request_schemas(schemas: &mut Map<String, Value>) {
+    for (name, schema) in schemas {
         if !name.ends_with("Spec") {
             continue;
         }
@@ -182,11 +199,6 @@ fn require_name(schema: Option<&mut Value>) {
         set(schema, "pattern", json!(NAME_PATTERN));
         set(schema, "maxLength", json!(MAX_NAME));
     }
-}
-
-fn values(object: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
-    let object = object.and_then(Value::as_object_mut);
-    object.into_iter().flat_map(Map::values_mut)
 }
 
 fn is(object: &Value, key: &str, text: &str) -> bool {

@@ -1,6 +1,6 @@
 //! Calls for annotations.
 
-use super::{Call, Method};
+use super::{Call, Method, delete};
 
 /// Writes an annotation. `revision` is the one that the caller has read, or 0 if the annotation must not exist. With
 /// `keep`, it stays when its object is deleted.
@@ -15,7 +15,7 @@ pub fn set_annotation(
     Call::new(Method::POST, &["annotations", kind, name]).body(&body)
 }
 
-/// Deletes an annotation.
-pub fn delete_annotation(kind: &str, name: &str) -> Call<()> {
-    Call::new(Method::DELETE, &["annotations", kind, name])
+calls! {
+    /// Deletes an annotation.
+    delete_annotation(kind: &str, name: &str) = delete(&["annotations", kind, name]);
 }

@@ -3,7 +3,7 @@
 //! A call that starts a job returns at once. Poll the job until it has finished. Repeating the call while its job
 //! is unfinished returns the same job.
 
-use super::{Call, Method};
+use super::{Call, Method, delete, patch, post};
 use crate::objects::{
     Backup, BackupJob, BackupSpec, HandOver, Remote, RemoteChange, RemoteSpec, RestoreInto, RestoreSpec,
 };
@@ -38,80 +38,36 @@ impl<'a> BackupRef<'a> {
 
     fn call_in(&self, collection: &str, method: Method, action: &[&str]) -> Call<()> {
         let path = ["remotes", self.remote, collection, self.volume, self.name];
-        let call = Call::new(method, &[&path, action].concat());
-        match self.tenant {
-            Some(tenant) => call.query("tenant", tenant),
-            None => call,
-        }
+        Call::new(method, &[&path, action].concat()).optional("tenant", self.tenant)
     }
 }
 
-/// Creates a remote.
-pub fn create_remote(spec: &RemoteSpec) -> Call<Remote> {
-    Call::new(Method::POST, &["remotes"]).body(spec).returning()
-}
-
-/// Changes a remote.
-pub fn change_remote(name: &str, change: &RemoteChange) -> Call<Remote> {
-    Call::new(Method::PATCH, &["remotes", name])
-        .body(change)
-        .returning()
-}
-
-/// Gives a tenant the backups of an earlier tenant of its name.
-pub fn hand_over_backups(remote: &str, request: &HandOver) -> Call<Remote> {
-    Call::new(Method::POST, &["remotes", remote, "hand-over"])
-        .body(request)
-        .returning()
-}
-
-/// Removes a remote from the cluster. Its backups are kept.
-pub fn delete_remote(name: &str) -> Call<()> {
-    Call::new(Method::DELETE, &["remotes", name])
-}
-
-/// Starts to back up a snapshot, which is taken if it does not exist.
-pub fn create_backup(remote: &str, spec: &BackupSpec) -> Call<BackupJob> {
-    Call::new(Method::POST, &["remotes", remote, "backups"])
-        .body(spec)
-        .returning()
-}
-
-/// Starts to restore a backup to a new volume. If the job fails, the volume is deleted.
-pub fn restore_backup(backup: BackupRef<'_>, spec: &RestoreSpec) -> Call<BackupJob> {
-    backup.call(Method::POST, &["restore"]).body(spec).returning()
-}
-
-/// Starts to restore a backup into an existing, detached volume. A snapshot keeps its previous content.
-pub fn restore_backup_into(backup: BackupRef<'_>, volume: &str) -> Call<BackupJob> {
-    let volume = volume.to_owned();
-    backup
-        .call(Method::POST, &["restore-into"])
-        .body(&RestoreInto { volume })
-        .returning()
-}
-
-/// Starts to check every chunk of a backup. The job fails if one is damaged.
-pub fn verify_backup(backup: BackupRef<'_>) -> Call<BackupJob> {
-    backup.call(Method::POST, &["verify"]).returning()
-}
-
-/// Moves a backup to the trash, or starts to remove it.
-pub fn delete_backup(backup: BackupRef<'_>) -> Call<BackupJob> {
-    backup.call(Method::DELETE, &[]).returning()
-}
-
-/// Takes a backup out of the trash.
-pub fn undelete_backup(backup: BackupRef<'_>) -> Call<Backup> {
-    backup.call_in("trash", Method::POST, &["undelete"]).returning()
-}
-
-/// Starts to remove a backup in the trash from its remote.
-pub fn purge_backup(backup: BackupRef<'_>) -> Call<BackupJob> {
-    backup.call_in("trash", Method::DELETE, &[]).returning()
-}
-
-/// Cancels a backup job. A finished job is returned unchanged.
-pub fn cancel_backup_job(id: &str) -> Call<BackupJob> {
-    Call::new(Method::DELETE, &["backup-jobs", id]).returning()
+calls! {
+    /// Creates a remote.
+    create_remote(spec: &RemoteSpec) -> Remote = post(&["remotes"]).body(spec);
+    /// Changes a remote.
+    change_remote(name: &str, change: &RemoteChange) -> Remote = patch(&["remotes", name]).body(change);
+    /// Gives a tenant the backups of an earlier tenant of its name.
+    hand_over_backups(remote: &str, request: &HandOver) -> Remote =
+        post(&["remotes", remote, "hand-over"]).body(request);
+    /// Removes a remote from the cluster. Its backups are kept.
+    delete_remote(name: &str) = delete(&["remotes", name]);
+    /// Starts to back up a snapshot, which is taken if it does not exist.
+    create_backup(remote: &str, spec: &BackupSpec) -> BackupJob = post(&["remotes", remote, "backups"]).body(spec);
+    /// Starts to restore a backup to a new volume. If the job fails, the volume is deleted.
+    restore_backup(backup: BackupRef<'_>, spec: &RestoreSpec) -> BackupJob =
+        backup.call(Method::POST, &["restore"]).body(spec);
+    /// Starts to restore a backup into an existing, detached volume. A snapshot keeps its previous content.
+    restore_backup_into(backup: BackupRef<'_>, volume: &str) -> BackupJob =
+        backup.call(Method::POST, &["restore-into"]).body(&RestoreInto { volume: volume.to_owned() });
+    /// Starts to check every chunk of a backup. The job fails if one is damaged.
+    verify_backup(backup: BackupRef<'_>) -> BackupJob = backup.call(Method::POST, &["verify"]);
+    /// Moves a backup to the trash, or starts to remove it.
+    delete_backup(backup: BackupRef<'_>) -> BackupJob = backup.call(Method::DELETE, &[]);
+    /// Takes a backup out of the trash.
+    undelete_backup(backup: BackupRef<'_>) -> Backup = backup.call_in("trash", Method::POST, &["undelete"]);
+    /// Starts to remove a backup in the trash from its remote.
+    purge_backup(backup: BackupRef<'_>) -> BackupJob = backup.call_in("trash", Method::DELETE, &[]);
+    /// Cancels a backup job. A finished job is returned unchanged.
+    cancel_backup_job(id: &str) -> BackupJob = delete(&["backup-jobs", id]);
 }

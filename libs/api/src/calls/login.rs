@@ -1,54 +1,27 @@
 //! Calls for logins, sessions and the OpenID provider.
 
-use super::{Call, Method};
+use super::{Call, delete, get, patch, post};
 use crate::objects::{Login, LoginRequest, MappingsChange, OidcClient, OidcSettings};
 
-/// Takes a step of a login through the provider. It needs no token.
-pub fn log_in(request: &LoginRequest) -> Call<Login> {
-    Call::new(Method::POST, &["login"]).body(request).returning()
-}
-
-/// Starts a session of the web console with the access of the caller.
-pub fn open_console_session() -> Call<Login> {
-    Call::new(Method::POST, &["own-session"]).returning()
-}
-
-/// Ends the caller's session. It does nothing to an API token.
-pub fn log_out() -> Call<()> {
-    Call::new(Method::DELETE, &["own-session"])
-}
-
-/// Revokes a session.
-pub fn delete_session(id: &str) -> Call<()> {
-    Call::new(Method::DELETE, &["sessions", id])
-}
-
-/// Revokes all sessions of a user.
-pub fn delete_sessions_of(user: &str) -> Call<()> {
-    delete_session(&format!("user:{user}"))
-}
-
-/// Reads the provider's settings.
-pub fn oidc() -> Call<OidcSettings> {
-    Call::new(Method::GET, &["oidc"]).returning()
-}
-
-/// Replaces the provider's settings. A change ends the sessions of all its users.
-pub fn set_oidc(settings: &OidcSettings) -> Call<OidcSettings> {
-    Call::new(Method::POST, &["oidc"]).body(settings).returning()
-}
-
-/// Reads whether the cluster has a client secret.
-pub fn oidc_client() -> Call<OidcClient> {
-    Call::new(Method::GET, &["oidc", "client"]).returning()
-}
-
-/// Changes some mappings. That ends the sessions of all users.
-pub fn change_mappings(change: &MappingsChange) -> Call<OidcSettings> {
-    Call::new(Method::PATCH, &["oidc"]).body(change).returning()
-}
-
-/// Removes the provider, and ends the sessions of its users.
-pub fn delete_oidc() -> Call<()> {
-    Call::new(Method::DELETE, &["oidc"])
+calls! {
+    /// Takes a step of a login through the provider. It needs no token.
+    log_in(request: &LoginRequest) -> Login = post(&["login"]).body(request);
+    /// Starts a session of the web console with the access of the caller.
+    open_console_session() -> Login = post(&["own-session"]);
+    /// Ends the caller's session. It does nothing to an API token.
+    log_out() = delete(&["own-session"]);
+    /// Revokes a session.
+    delete_session(id: &str) = delete(&["sessions", id]);
+    /// Revokes all sessions of a user.
+    delete_sessions_of(user: &str) = delete_session(&format!("user:{user}"));
+    /// Reads the provider's settings.
+    oidc() -> OidcSettings = get(&["oidc"]);
+    /// Replaces the provider's settings. A change ends the sessions of all its users.
+    set_oidc(settings: &OidcSettings) -> OidcSettings = post(&["oidc"]).body(settings);
+    /// Reads whether the cluster has a client secret.
+    oidc_client() -> OidcClient = get(&["oidc", "client"]);
+    /// Changes some mappings. That ends the sessions of all users.
+    change_mappings(change: &MappingsChange) -> OidcSettings = patch(&["oidc"]).body(change);
+    /// Removes the provider, and ends the sessions of its users.
+    delete_oidc() = delete(&["oidc"]);
 }

@@ -10,6 +10,19 @@ use serde::de::DeserializeOwned;
 
 use crate::objects::{Page, Plan};
 
+/// Defines a constructor for each row. The response to a call without a type is ignored.
+macro_rules! calls {
+    ($($(#[$doc:meta])* $name:ident($($arg:ident: $ty:ty),*) $(-> $response:ty)? = $call:expr;)*) => {$(
+        $(#[$doc])*
+        pub fn $name($($arg: $ty),*) -> Call<calls!(@type $($response)?)> {
+            $call$(.returning::<$response>())?
+        }
+    )*};
+    (@type) => { () };
+    (@type $response:ty) => { $response };
+}
+pub(crate) use calls;
+
 mod access;
 mod annotation;
 mod backup;
@@ -74,6 +87,22 @@ impl Call<()> {
             decode: |_| Ok(()),
         }
     }
+}
+
+pub(crate) fn get(segments: &[&str]) -> Call<()> {
+    Call::new(Method::GET, segments)
+}
+
+fn post(segments: &[&str]) -> Call<()> {
+    Call::new(Method::POST, segments)
+}
+
+fn patch(segments: &[&str]) -> Call<()> {
+    Call::new(Method::PATCH, segments)
+}
+
+fn delete(segments: &[&str]) -> Call<()> {
+    Call::new(Method::DELETE, segments)
 }
 
 impl<T> Call<Page<T>> {

@@ -137,18 +137,6 @@ pub enum BackupJobKind {
     Delete,
 }
 
-impl BackupJobKind {
-    /// The name of the kind in JSON.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Backup => "backup",
-            Self::Restore => "restore",
-            Self::Verify => "verify",
-            Self::Delete => "delete",
-        }
-    }
-}
-
 /// State of a backup job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -165,16 +153,6 @@ pub enum BackupJobState {
 }
 
 impl BackupJobState {
-    /// The name of the state in JSON.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Queued => "queued",
-            Self::Running => "running",
-            Self::Done => "done",
-            Self::Failed => "failed",
-        }
-    }
-
     /// Whether the job has ended.
     pub fn is_finished(self) -> bool {
         matches!(self, Self::Done | Self::Failed)

@@ -227,17 +227,3 @@ pub enum MirrorState {
     /// The volume's diverged data is being kept as a snapshot and a backup.
     Rejoining,
 }
-
-impl MirrorState {
-    /// The name of the state in JSON.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Syncing => "syncing",
-            Self::Standby => "standby",
-            Self::Promoting => "promoting",
-            Self::Primary => "primary",
-            Self::Demoting => "demoting",
-            Self::Rejoining => "rejoining",
-        }
-    }
-}

@@ -129,19 +129,6 @@ impl ConsequenceKind {
         Self::LeavesVolumesBehind,
     ];
 
-    /// The name in JSON and on the command line.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::DeletesData => "deletes-data",
-            Self::LowersRedundancy => "lowers-redundancy",
-            Self::ReducesBackups => "reduces-backups",
-            Self::InterruptsIo => "interrupts-io",
-            Self::LeavesVolumesBehind => "leaves-volumes-behind",
-            Self::AlreadyExists => "already-exists",
-            Self::Other => "other",
-        }
-    }
-
     /// A consequence of this kind.
     pub fn because(self, message: impl Into<String>) -> Consequence {
         let message = message.into();

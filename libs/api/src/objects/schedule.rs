@@ -287,20 +287,6 @@ pub enum ScheduleState {
     Empty,
 }
 
-impl ScheduleState {
-    /// The name of the state.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Ready => "ready",
-            Self::Running => "running",
-            Self::Missed => "missed",
-            Self::Failed => "failed",
-            Self::Paused => "paused",
-            Self::Empty => "empty",
-        }
-    }
-}
-
 /// A volume whose latest scheduled snapshot failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ScheduleFailure {

@@ -19,14 +19,6 @@ pub enum TargetProtocol {
 }
 
 impl TargetProtocol {
-    /// The name in the API.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Iscsi => "iscsi",
-            Self::NvmeTcp => "nvme-tcp",
-        }
-    }
-
     /// The standard TCP port.
     pub fn port(self) -> u16 {
         match self {
@@ -126,18 +118,6 @@ impl TargetState {
         Self::Unavailable,
         Self::Deleting,
     ];
-
-    /// The name in the API.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Creating => "creating",
-            Self::Serving => "serving",
-            Self::Starting => "starting",
-            Self::Moving => "moving",
-            Self::Unavailable => "unavailable",
-            Self::Deleting => "deleting",
-        }
-    }
 }
 
 /// A volume that one gateway at a time exports at a floating address.

@@ -20,19 +20,6 @@ pub enum TokenRole {
     Join,
 }
 
-impl TokenRole {
-    /// The name of the role in JSON.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Tenant => "tenant",
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-            Self::Join => "join",
-        }
-    }
-}
-
 /// Request to create an API token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -240,7 +240,7 @@ pub struct ReplicaSpec {
     pub replaces: Option<u32>,
 }
 
-/// Request to change a volume. Set only one field per request.
+/// Request to change a volume. Its settings change together or not at all. `size_bytes` must come alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeChange {

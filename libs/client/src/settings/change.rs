@@ -80,9 +80,8 @@ impl Change<'_> {
         Request { field, body, call }
     }
 
-    /// Returns the requests in order. The first one creates a new object, and has the `secrets`. `class_replicas` is the
-    /// replica count of the class that a volume gets.
-    pub fn requests(&self, secrets: Map<String, Value>, class_replicas: &Value) -> Vec<Request> {
+    /// Returns the requests in order. The first one creates a new object, and has the `secrets`.
+    pub fn requests(&self, secrets: Map<String, Value>) -> Vec<Request> {
         let wanted = self.wanted;
         let mut body = self.body_of(|field| match field.name {
             // The secret stands for it.
@@ -99,7 +98,7 @@ impl Change<'_> {
                 body: body.into(),
                 call: Call::new(Method::POST, &[wanted.kind.section()]).returning(),
             }],
-            Some(_) if wanted.kind == Kind::Volume => self.of_volume(class_replicas),
+            Some(_) if wanted.kind == Kind::Volume => self.of_volume(),
             Some(current) => Vec::from_iter(self.update(current, body)),
         };
         requests.extend(self.later());
@@ -122,27 +121,33 @@ impl Change<'_> {
         }
     }
 
-    /// The API changes one setting of a volume in each request.
-    fn of_volume(&self, class_replicas: &Value) -> Vec<Request> {
+    /// A request for each setting, so that an error can point to it. The minimum goes with what sets the replica count.
+    fn of_volume(&self) -> Vec<Request> {
         let mut requests = Vec::new();
         if self.has("checksums") {
             requests.push(self.post("checksums", "checksums", self.only(&["checksums"])));
         }
-        for field in ["size", "class"].into_iter().filter(|field| self.has(field)) {
-            requests.push(self.patch(field, self.only(&[field])));
+        if self.has("size") {
+            requests.push(self.patch("size", self.only(&["size"])));
         }
-        if self.wanted.has("replicas") && (self.has("replicas") || self.has("min_in_sync")) {
+        let has_count = self.wanted.has("replicas") && (self.has("replicas") || self.has("min_in_sync"));
+        let has_minimum = self.has("min_in_sync") && !has_count;
+        let changed = [("class", self.has("class")), ("min_in_sync", has_minimum)];
+        let changed: Vec<_> = changed
+            .iter()
+            .filter_map(|(field, is_changed)| is_changed.then_some(*field))
+            .collect();
+        requests.extend(
+            changed
+                .first()
+                .map(|field| self.patch(field, self.only(&changed))),
+        );
+        if has_count {
             requests.push(self.post(
                 "replicas",
                 "replica-count",
                 self.only(&["replicas", "min_in_sync"]),
             ));
-        } else if self.has("min_in_sync") && self.has("class") {
-            // Only this request accepts a minimum for replicas that are not in sync yet.
-            let count = json!({"replicas": class_replicas, "min_in_sync": self.wanted.get("min_in_sync")});
-            requests.push(self.post("min_in_sync", "replica-count", count));
-        } else if self.has("min_in_sync") {
-            requests.push(self.patch("min_in_sync", self.only(&["min_in_sync"])));
         }
         requests
     }

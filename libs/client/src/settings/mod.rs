@@ -238,6 +238,14 @@ impl Setting {
         Self { help, ..self }
     }
 
+    /// A placement rule of a class, as a volume has it.
+    const fn of_volume(self, path: &'static str, hint: &'static str) -> Self {
+        Self {
+            hint,
+            ..self.at(path).is(Rule::Fixed).kept()
+        }
+    }
+
     const fn reset_by(mut self, flag: &'static str) -> Self {
         self.reset_flag = Some(flag);
         self

@@ -29,6 +29,19 @@ const MAX_BANDWIDTH: Setting = setting("max_bandwidth", Rate)
     .is(Later)
     .form("--max-bandwidth", "Bandwidth per second", "no ceiling")
     .help("Ceiling on the bytes per second of each volume, such as 200Mi; 0 removes it");
+const POOL_RULE: Setting = setting("pool", Checked(name::pool_name))
+    .form("--pool", "Pool", "any")
+    .help("Pool to allocate replicas from");
+const TAGS_RULE: Setting = setting("tags", TAGS)
+    .form("--tag", "Pool tags", "none")
+    .reset_by("--no-tags")
+    .help("Tag that the pool must have");
+const SPREAD: Setting = setting("spread", PROPERTY_KEY)
+    .form("--spread", "Spread over node property", "none")
+    .help("Node property, such as zone, that must differ between replicas");
+const TOGETHER: Setting = setting("together", PROPERTY_KEY)
+    .form("--together", "Keep together by node property", "none")
+    .help("Node property that must be the same for all replicas");
 
 pub(super) const TENANT: &[Setting] = &[
     setting("name", Checked(name::tenant_name))
@@ -60,24 +73,30 @@ pub(super) const REMOTE: &[Setting] = &[
         .is(Fixed)
         .required()
         .form("", "URL", "s3://BUCKET/PREFIX or file:///PATH"),
-    setting("endpoint", Text).form("--endpoint", "Endpoint", "Amazon S3"),
-    setting("region", Text).form("--region", "Region", "us-east-1"),
+    setting("endpoint", Text)
+        .form("--endpoint", "Endpoint", "Amazon S3")
+        .help("URL of the S3-compatible service, which must hold the same repository"),
+    setting("region", Text)
+        .form("--region", "Region", "us-east-1")
+        .help("S3 region"),
     setting("proxy", Text).form("--proxy-file", "Proxy URL", "none"),
-    setting("virtual_hosted", Flag).form("--virtual-hosted", "Put the bucket into the host name", ""),
+    setting("virtual_hosted", Flag)
+        .form("--virtual-hosted", "Put the bucket into the host name", "")
+        .help("Put the bucket into the host name of requests instead of their path"),
     setting("instance_credentials", Flag).is(Fixed).form(
         "--instance-credentials",
         "Use the credentials of each node's cloud instance",
         "",
     ),
     setting("encrypted", Flag).is(Fixed),
-    setting("bandwidth_limit", Rate).at("max_bytes_per_second").form(
-        "--bandwidth-limit",
-        "Bandwidth limit of each node",
-        "none",
-    ),
+    setting("bandwidth_limit", Rate)
+        .at("max_bytes_per_second")
+        .form("--bandwidth-limit", "Bandwidth limit of each node", "none")
+        .help("Maximum bytes per second for each storage node, such as 50Mi; 0 means no limit"),
     setting("tenants", NAMES)
         .names(Kind::Tenant)
-        .form("--tenant", "Tenants", "none"),
+        .form("--tenant", "Tenants", "none")
+        .help("Tenant that may use the remote"),
     setting("credentials_file", Text).is(Local),
     setting("credentials_env", Text).is(Local),
     setting("passphrase_file", Text).is(Local),
@@ -99,8 +118,14 @@ pub(super) const POOL: &[Setting] = &[
     setting("dir", DIRECTORY).is(Fixed).kept(),
     setting("lvm_thin", Text).is(Fixed).kept(),
     setting("devices", NAMES).is(Fixed).kept(),
-    setting("tags", TAGS),
-    setting("overprovision", Factor).or("20.0"),
+    setting("tags", TAGS)
+        .form("--tag", "Tags", "none")
+        .reset_by("--no-tags")
+        .help("Tag that volumes can require, such as nvme"),
+    setting("overprovision", Factor)
+        .or("20.0")
+        .form("--overprovision", "Overprovisioning factor", "20")
+        .help("Maximum ratio of provisioned size to pool capacity"),
     setting("adopt", Flag).is(Local),
 ];
 
@@ -112,19 +137,10 @@ pub(super) const CLASS: &[Setting] = &[
         .kept()
         .form("--replicas", "Replicas", "3, or 2 in a small cluster")
         .help("Number of replicas for each volume"),
-    setting("pool", Checked(name::pool_name))
-        .form("--pool", "Pool", "any")
-        .help("Pool to allocate replicas from"),
-    setting("tags", TAGS)
-        .form("--tag", "Pool tags", "none")
-        .reset_by("--no-tags")
-        .help("Tag that the pool must have"),
-    setting("spread", PROPERTY_KEY)
-        .form("--spread", "Spread over node property", "none")
-        .help("Node property, such as zone, that must differ between replicas"),
-    setting("together", PROPERTY_KEY)
-        .form("--together", "Keep together by node property", "none")
-        .help("Node property that must be the same for all replicas"),
+    POOL_RULE,
+    TAGS_RULE,
+    SPREAD,
+    TOGETHER,
     setting("transport", Choice(&TransportKind::NAMES))
         .form("--transport", "Transport", "best available")
         .help("How nodes access the volumes; socket is NBD on a unix socket, and the others make a device"),
@@ -176,32 +192,83 @@ pub(super) const CLASS: &[Setting] = &[
 ];
 
 pub(super) const VOLUME: &[Setting] = &[
-    setting("name", Checked(name::volume_name)).required(),
-    setting("size", VolumeSize).at("size_bytes").is(Rising).required(),
-    setting("class", Text).names(Kind::Class).kept(),
-    setting("tenant", Text).names(Kind::Tenant).is(Fixed).kept(),
-    setting("replicas", REPLICAS).is(Rising).kept(),
-    setting("min_in_sync", REPLICAS).kept(),
-    setting("pool", Checked(name::pool_name))
-        .at("rules/pool")
+    setting("name", Checked(name::volume_name))
+        .required()
+        .form("", "Name", "db1"),
+    setting("size", VolumeSize)
+        .at("size_bytes")
+        .is(Rising)
+        .required()
+        .form("", "Size", "10Gi"),
+    setting("class", Text)
+        .names(Kind::Class)
+        .kept()
+        .form("--class", "Class", "none, or the source's without its schedules")
+        .help(
+            "Class that supplies the other rules; `volume set` moves the replicas that do not match it",
+        ),
+    setting("tenant", Text)
+        .names(Kind::Tenant)
         .is(Fixed)
-        .kept(),
-    setting("tags", TAGS).at("rules/tags").is(Fixed).kept(),
-    setting("spread", PROPERTY_KEY)
-        .at("rules/spread")
+        .kept()
+        .form("--tenant", "Tenant", "that of your token, if any")
+        .help("Tenant that owns the volume"),
+    setting("replicas", REPLICAS)
+        .is(Rising)
+        .kept()
+        .form(
+            "--replicas",
+            "Replicas",
+            "from the class or the source, or 3; 2 in a small cluster",
+        )
+        .help("Number of replicas, each on a different node"),
+    setting("min_in_sync", REPLICAS)
+        .kept()
+        .form(
+            "--min-in-sync",
+            "Minimum in sync",
+            "1, or 2 with 3 or more replicas",
+        )
+        .help("Minimum number of in-sync replicas; below it, I/O is suspended"),
+    POOL_RULE.of_volume("rules/pool", "from the class, or any"),
+    TAGS_RULE.of_volume("rules/tags", "from the class, or none"),
+    SPREAD.of_volume("rules/spread", "from the class, or none"),
+    TOGETHER.of_volume("rules/together", "from the class, or none"),
+    setting("sector_size", SectorSize)
         .is(Fixed)
-        .kept(),
-    setting("together", PROPERTY_KEY)
-        .at("rules/together")
-        .is(Fixed)
-        .kept(),
-    setting("sector_size", SectorSize).is(Fixed).kept(),
-    setting("checksums", Switch).kept(),
+        .kept()
+        .form(
+            "--sector-size",
+            "Sector size in bytes",
+            "what an image needs, from the class, or 4096",
+        )
+        .help("Logical sector size: 512 for disk images and file systems made on ordinary disks, or 4096"),
+    setting("checksums", Switch)
+        .kept()
+        .form("--checksums", "Checksums", "from the class, or on")
+        .help(
+            "Check every read against checksums, and repair damage; `volume set` converts the data while it is in use",
+        ),
     setting("encrypted", Flag).is(Fixed),
-    setting("protected", Flag).is(Later).kept(),
-    setting("iops", NUMBER).at("limits/iops").is(Later),
-    setting("bandwidth", Rate).at("limits/bytes_per_second").is(Later),
-    setting("properties", Properties).is(Later),
+    setting("protected", Flag)
+        .is(Later)
+        .kept()
+        .form("--protect", "", "")
+        .help("Refuse to delete the volume or roll it back, also with --force"),
+    setting("iops", NUMBER)
+        .at("limits/iops")
+        .is(Later)
+        .form("--iops", "IOPS", "no limit")
+        .help("Maximum read and write requests per second; 0 means no limit"),
+    setting("bandwidth", Rate)
+        .at("limits/bytes_per_second")
+        .is(Later)
+        .form("--bandwidth", "Bandwidth per second", "no limit")
+        .help("Maximum bytes read and written per second, such as 200Mi; 0 means no limit"),
+    setting("properties", Properties)
+        .is(Later)
+        .form("--property", "", "")
+        .help("Set a property (label); `KEY=` removes it"),
     setting("key_file", Text).is(Local),
     setting("key_env", Text).is(Local),
 ];

@@ -275,11 +275,7 @@ async fn delete(cluster: &Cluster, volume: &Volume, node: &str) -> StepResult<()
             Failure::failed("the volume was deleted, but its files still exist").detail(remaining.join("\n")),
         );
     }
-    let filter = Filter {
-        node: None,
-        volume: Some(VOLUME.to_owned()),
-        tenant: None,
-    };
+    let filter = Filter::volume(VOLUME);
     match cluster.client().replicas(&filter).await {
         Ok(replicas) if !replicas.is_empty() => Err(Failure::failed(
             "the volume was deleted, but its replicas are still listed",

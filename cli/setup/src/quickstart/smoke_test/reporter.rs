@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::duration::seconds;
 use crate::error::{Exit, Failure};
-use crate::output::table::Tone;
+use crate::output::table::{Tone, paint};
 use crate::output::{Format, Output, print};
 
 /// Width of the step name column.
@@ -107,12 +107,12 @@ impl Reporter {
             if passed {
                 format!(
                     "\n{} in {took}\n",
-                    Tone::Good.paint(&format!("all {count} steps passed"))
+                    paint(Tone::Good, &format!("all {count} steps passed"))
                 )
             } else {
                 format!(
                     "\n{} after {took}\n",
-                    Tone::Bad.paint(&format!("failed at step {}", count + 1))
+                    paint(Tone::Bad, &format!("failed at step {}", count + 1))
                 )
             }
         })
@@ -126,7 +126,7 @@ fn line(number: usize, step: &Step) -> String {
     let result = if step.passed {
         step.result.clone()
     } else {
-        Tone::Bad.paint(&format!("FAILED: {}", step.result))
+        paint(Tone::Bad, &format!("FAILED: {}", step.result))
     };
     format!(
         "{number:>3}  {:<NAME_WIDTH$} {time:>TIME_WIDTH$}  {result}\n",

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::ValueHint;
 use futures_util::{StreamExt as _, stream};
 use stor_api::client::Error;
-use stor_api::objects::{Checksums, VolumeState};
+use stor_api::objects::VolumeState;
 use stor_api::transfer::{
     ContentChecksum, ImportRequest, ImportSummary, NAME_BUSY, Transfer, TransferState, data_runs, volume_size,
 };
@@ -18,7 +18,6 @@ use tokio::sync::mpsc;
 use super::session::Session;
 use super::source::Source;
 use super::{CHUNKS_IN_FLIGHT, Chunk, FormatArg, Summary, blocking, cipher, unpack};
-use crate::commands::completion;
 use crate::commands::volume::placement::PlacementArgs;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
@@ -43,12 +42,6 @@ pub(crate) struct ImportArgs {
     /// [default: the size of the image]
     #[arg(long, value_parser = parse::volume_size)]
     size: Option<VolumeSize>,
-    /// Logical sector size: 512 or 4096 [default: what the image needs, otherwise from the class, otherwise 4096]
-    #[arg(long, value_name = "BYTES", value_parser = size::parse_sector)]
-    sector_size: Option<u32>,
-    /// Check every read against checksums, and repair damage [default: from the class, otherwise on]
-    #[arg(long, value_name = "on|off")]
-    checksums: Option<Checksums>,
     /// Format of the image; raw takes the bytes as they are, and the others need qemu-img [default: detected from the contents]
     #[arg(long, ignore_case = true)]
     format: Option<FormatArg>,
@@ -63,9 +56,6 @@ pub(crate) struct ImportArgs {
     key_file: Option<PathBuf>,
     #[command(flatten)]
     placement: PlacementArgs,
-    /// Tenant that owns the volume [default: the tenant of your token, if any]
-    #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
-    tenant: Option<String>,
     #[command(flatten)]
     if_exists: IfExists,
 }
@@ -106,9 +96,8 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
     .await?;
     let mut volume = args
         .placement
-        .request(name.clone(), size_of(&source, args.size)?, args.tenant)?;
-    volume.checksums = args.checksums;
-    volume.sector_size = sector_size(context, &source, args.sector_size);
+        .request(name.clone(), size_of(&source, args.size)?)?;
+    volume.sector_size = sector_size(context, &source, volume.sector_size);
     if let Some(key_file) = &key_file {
         volume.wrapped_key = Some(key_file.wrap(&DataKey::generate()?)?);
     }

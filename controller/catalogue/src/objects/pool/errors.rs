@@ -89,7 +89,7 @@ impl Apply<'_> {
         ) = self.pool_with_errors(name, node).await?;
         let mut totals = before.clone();
         if replicas == 0 && before == PoolErrors::default() {
-            // A satellite counts by path, so these errors belong to a deleted pool.
+            // A pool that has held no replica has no errors, so these belong to a deleted one.
             totals.counted.clone_from(counters);
         }
         if totals.count(counters) > 0 {

@@ -210,11 +210,11 @@ pub fn find<'a>(ctx: &'a Context, address: Address<'a>) -> BoxFuture<'a, Result<
                 .into_iter()
                 .filter_map(|entry| entry.backup.tenant)
                 .collect();
-            return Err(OperationError::Conflict(Explanation::boxed(
+            return Err(OperationError::state(
                 format!("several tenants have a backup named {label}"),
                 format!("They are {}.", owners.join(", ")),
                 "choose one with --tenant",
-            )));
+            ));
         }
         entries
             .pop()
@@ -226,7 +226,7 @@ pub fn find<'a>(ctx: &'a Context, address: Address<'a>) -> BoxFuture<'a, Result<
 fn ambiguous_name(address: Address<'_>, own: Option<Uuid>, earlier: Option<Uuid>) -> OperationError {
     let Address { volume, name, .. } = address;
     let (own, earlier) = (own.unwrap_or_default(), earlier.unwrap_or_default());
-    OperationError::Conflict(Explanation::boxed(
+    OperationError::state(
         format!("two backups are known as {volume}@{name}"),
         format!(
             "One is of the present volume {volume}, from before its rename. The other is of an earlier volume of that name."
@@ -234,7 +234,7 @@ fn ambiguous_name(address: Address<'_>, own: Option<Uuid>, earlier: Option<Uuid>
         format!(
             "use {own}@{name} for the first, or {earlier}@{name} for the second; if that volume is gone, rename {volume}"
         ),
-    ))
+    )
 }
 
 pub(in crate::operations) async fn find_record(ctx: &Context, address: Address<'_>) -> Result<Record> {

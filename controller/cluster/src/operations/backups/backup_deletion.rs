@@ -16,9 +16,7 @@ use crate::operations::backups::backup::{
     Address, Queued, Shelf, find, find_record, is_gone, new_job, queue,
 };
 use crate::operations::expendable::{MAX_WAIT, POLL};
-use crate::operations::{
-    Draft, Explanation, OperationError, Options, Result, Running, submit, volumes::trash,
-};
+use crate::operations::{Draft, OperationError, Options, Result, Running, submit, volumes::trash};
 
 /// Finds a backup, with its description if it is worth keeping. A damaged backup that has left the remote is found too,
 /// so that its deletion can end the health warning.
@@ -171,9 +169,9 @@ async fn wait_for_purge(ctx: &Context, remote: &str, deletion: &Action) -> Resul
     {
         return Ok(());
     }
-    Err(OperationError::Conflict(Explanation::boxed(
+    Err(OperationError::state(
         format!("the trash of remote {remote} is not purged yet"),
         "The purge has been started.",
         "see `storctl backup jobs`, and repeat the command when they have ended; cancel them to leave those backups",
-    )))
+    ))
 }

@@ -14,7 +14,7 @@ use stor_catalogue::{Action, cluster};
 use crate::cluster::{Context, ReadView};
 use crate::operations::backups::backup::{self, Address, Shelf};
 use crate::operations::backups::remote_request::MAX_PAGE;
-use crate::operations::{Draft, Explanation, OperationError, Options, Result, Running, submit};
+use crate::operations::{Draft, OperationError, Options, Result, Running, submit};
 
 /// A hand-over reads at most this many pages of a tenant's backups.
 const MAX_PAGES: usize = 50;
@@ -50,14 +50,14 @@ pub(in crate::operations) async fn tenant_for(
     match tenant::tenant(view.rows(), name).await? {
         Some(tenant) if tenant.owns(backup) => Ok(Some(name.clone())),
         Some(_) if cluster::cluster_id(view.rows()).await? != Some(backup.cluster_id) => {
-            Err(OperationError::Conflict(Explanation::boxed(
+            Err(OperationError::state(
                 format!(
                     "backup {} belongs to the tenant {name} of another cluster",
                     backup.backup
                 ),
                 "This cluster has a tenant of that name, which was not handed those backups.",
                 format!("if they are the same team, run `storctl remote hand-over {remote} {name}`"),
-            )))
+            ))
         }
         _ => Ok(None),
     }
@@ -114,11 +114,11 @@ async fn example(ctx: &Context, remote: &str, tenant: &str, like: &str) -> Resul
 async fn only_foreign(ctx: &Context, remote: &str, tenant: &Tenant) -> Result<Option<Description>> {
     let name = &tenant.spec.name;
     let ambiguous = |detail: String| {
-        OperationError::Conflict(Explanation::boxed(
+        OperationError::state(
             format!("cannot tell whose backups tenant {name} should get"),
             detail,
             "name one of them with --like VOLUME@BACKUP; the tenant gets all that have the same owner",
-        ))
+        )
     };
     let (mut makers, mut next, mut has_any) = (BTreeMap::new(), Some(String::new()), false);
     for page in 0.. {

@@ -11,7 +11,7 @@ use crate::cluster::{Context, ReadView};
 use crate::operations::backups::backup::{Address, Queued, find_volume_record};
 use crate::operations::lookup::require_volume;
 use crate::operations::volumes::volume_update::check_capacity;
-use crate::operations::{Done, Draft, Explanation, OperationError, Options, Result, submit};
+use crate::operations::{Done, Draft, OperationError, Options, Result, submit};
 
 /// Checks that the volume's pools have room for a backup that is larger, and records them.
 pub(crate) async fn plan_growth(view: &mut ReadView, request: &mut InPlace) -> Result<()> {
@@ -44,14 +44,14 @@ pub fn restore<'a>(
         let source = &record.description;
         let damaged = backup::damaged(view.rows(), Some(address.remote)).await?;
         if let Some(damage) = damaged.iter().find(|one| one.snapshot_id == source.snapshot_id) {
-            return Err(OperationError::Conflict(Explanation::boxed(
+            return Err(OperationError::state(
                 format!(
                     "cannot overwrite volume {name} with backup {}, which is damaged",
                     source.backup
                 ),
                 format!("The restore would stop halfway: {}.", damage.reason),
                 "use another backup; if this one was repaired, check it with `storctl backup verify` first",
-            )));
+            ));
         }
         crate::operations::volumes::ceiling::check_class(
             &mut view,

@@ -25,7 +25,7 @@ pub use group::{create_group, delete_group, group_summaries};
 pub use switch::{Switched, switch};
 
 use super::backups::remote_request::MAX_PAGE;
-use super::{Done, Explanation, OperationError, Options, Result, Running, backups::backup};
+use super::{Done, OperationError, Options, Result, Running, backups::backup};
 use crate::cluster::{Context, ReadView};
 
 /// Maximum number of pages of backups in which the source is looked for.
@@ -34,7 +34,7 @@ const MAX_PAGES: usize = 20;
 const AGE_LIMITS: std::ops::RangeInclusive<u64> = 60..=366 * 86_400;
 
 fn conflict(title: String, detail: impl Into<String>, remedy: impl Into<String>) -> OperationError {
-    OperationError::Conflict(Explanation::boxed(title, detail, remedy))
+    OperationError::state(title, detail, remedy)
 }
 
 /// The detail of an error with several causes.

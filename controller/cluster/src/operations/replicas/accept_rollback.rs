@@ -10,7 +10,7 @@ use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::SyncState;
 
 use crate::cluster::{Context, ReadView};
-use crate::operations::{Explanation, OperationError, Result};
+use crate::operations::{OperationError, Result};
 use crate::removal_guard::Evidence;
 
 /// Older data that a user may accept.
@@ -88,9 +88,7 @@ fn node_of(volume: &Volume, id: ReplicaId) -> &str {
 async fn require_final_loss(view: &mut ReadView, volume: &Volume) -> Result<()> {
     let refuse = |detail: String, remedy: String| {
         let title = format!("cannot adopt volume {} from a stale replica", volume.name);
-        Err(OperationError::Conflict(Explanation::boxed(
-            title, detail, remedy,
-        )))
+        Err(OperationError::state(title, detail, remedy))
     };
     for id in volume.row.in_sync() {
         let name = node_of(volume, id);

@@ -18,7 +18,7 @@ use stor_replication::ids::ReplicaId;
 
 use super::lookup::require_volume;
 use super::placing::{inventory, no_placement, visible};
-use super::{Attempt, Draft, Explanation, OperationError, Options, Result, Running, run};
+use super::{Attempt, Draft, OperationError, Options, Result, Running, run};
 use crate::cluster::{Context, ReadView};
 use crate::removal_guard::{Evidence, Risk, about_replicas};
 
@@ -122,9 +122,7 @@ fn is_already_moving(volume: &Volume, spec: &ReplicaSpec) -> Result<bool> {
     let detail = "A replica can have only one replacement at a time.";
     let remedy =
         format!("wait for the move to finish, or cancel it first: storctl replica remove {name} --id {id}");
-    Err(OperationError::AlreadyMoving(Explanation::boxed(
-        title, detail, remedy,
-    )))
+    Err(OperationError::coded("exists", title, detail, remedy))
 }
 
 async fn place(
@@ -224,14 +222,14 @@ pub(super) fn reject_data_loss(
                     "The replicas of volume {name} differ, and the only correct one may be given up."
                 ));
             }
-            return Err(OperationError::Conflict(Explanation::boxed(
+            return Err(OperationError::state(
                 format!("this might be the only correct replica of volume {name}"),
                 format!(
                     "Its replicas {}.",
                     volume.describe_mismatches().unwrap_or_default()
                 ),
                 "repair the mismatches first, or add --force if you know that this replica is the damaged one",
-            )));
+            ));
         }
         _ if options.force && !volume.protected => {
             return loss(format!(
@@ -245,14 +243,15 @@ pub(super) fn reject_data_loss(
             .into());
         }
         Risk::NotGood(objection) => {
-            return Err(OperationError::LastReplica(Explanation::boxed(
+            return Err(OperationError::coded(
+                "not-ready",
                 format!("no good replica of volume {name} would remain"),
                 format!(
                     "The {}, so this one may have the only good copy of some sectors.",
                     objection.reason
                 ),
                 objection.remedy,
-            )));
+            ));
         }
         Risk::NoneUsable => {}
     }
@@ -264,7 +263,5 @@ pub(super) fn reject_data_loss(
         "No node has confirmed that it can read one. Data that exists only on this replica would be lost.";
     let remedy =
         "bring the other nodes and their pools back online, or add a replica and wait until it is in sync";
-    Err(OperationError::LastReplica(Explanation::boxed(
-        title, detail, remedy,
-    )))
+    Err(OperationError::coded("not-ready", title, detail, remedy))
 }

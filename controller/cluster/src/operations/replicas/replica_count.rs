@@ -12,7 +12,7 @@ use crate::operations::placing::{inventory, no_placement};
 use crate::operations::replicas::replica_steps::{action_for, check_steps, describe_steps};
 use crate::operations::replicas::{class_of, guard};
 use crate::operations::volumes::volume_create::{check_replicas, min_in_sync};
-use crate::operations::{Attempt, Draft, Explanation, OperationError, Options, Result, Running, run};
+use crate::operations::{Attempt, Draft, OperationError, Options, Result, Running, run};
 
 /// Sets the number of replicas of a volume. With `expect`, only if the volume has that revision.
 pub fn set<'a>(
@@ -88,11 +88,11 @@ fn with_min_in_sync(volume: &Volume, desired: usize, wanted: &ReplicaCountChange
     let (chosen, replicas) = (chosen_min_in_sync(volume, desired), wanted.replicas);
     if let Some(current) = chosen.filter(|current| wanted.min_in_sync.is_none() && *current > replicas) {
         let name = &volume.name;
-        return Err(OperationError::Conflict(Explanation::boxed(
+        return Err(OperationError::state(
             format!("cannot set the replica count of volume {name} to {replicas}"),
             format!("Its min-in-sync was set to {current}, and I/O is suspended with fewer replicas."),
             format!("lower both: storctl volume set {name} --replicas {replicas} --min-in-sync {replicas}"),
-        )));
+        ));
     }
     let explicit = wanted.min_in_sync.or(chosen);
     Ok(ReplicaCount {

@@ -10,7 +10,7 @@ use stor_replication::volume_row::{Change, MAX_REPLICAS, SyncState, decide};
 
 use crate::cluster::ReadView;
 use crate::operations::replicas::reject_data_loss;
-use crate::operations::{Explanation, OperationError, Options, Result};
+use crate::operations::{OperationError, Options, Result};
 use crate::removal_guard::Evidence;
 
 /// The replicas that `steps` remove.
@@ -68,13 +68,13 @@ pub(in crate::operations) async fn check_steps(
     let removed = removed_by(steps);
     if let Some(first @ Step::Place(..)) = steps.first() {
         if volume.row.replicas.len() + steps.len() - removed.len() > MAX_REPLICAS {
-            return Err(OperationError::Conflict(Explanation::boxed(
+            return Err(OperationError::state(
                 format!("cannot add replicas to volume {name} now"),
                 format!(
                     "Together with those that are being moved or removed, it would have more than {MAX_REPLICAS}."
                 ),
                 format!("wait until they are gone: storctl replica list {name}"),
-            )));
+            ));
         }
         view.check(&action_for(volume, first)).await??;
     }
@@ -82,7 +82,7 @@ pub(in crate::operations) async fn check_steps(
     if let Some(mismatches) = volume.describe_mismatches().filter(|_| !options.force)
         && members.any(|member| member.state == SyncState::InSync)
     {
-        return Err(OperationError::Conflict(Explanation::boxed(
+        return Err(OperationError::state(
             format!(
                 "cannot choose a replica of volume {name} to remove, because it might be the correct one"
             ),
@@ -90,7 +90,7 @@ pub(in crate::operations) async fn check_steps(
             format!(
                 "repair the mismatches first, or choose the replica: storctl replica remove {name} --node NODE"
             ),
-        )));
+        ));
     }
     let loss = reject_data_loss(volume, &removed, evidence, options)?;
     let mut row = volume.row.clone();

@@ -8,7 +8,6 @@ use stor_replication::ids::ReplicaId;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Context;
-use crate::operations::error::Explanation;
 use crate::operations::lookup::require_volume;
 use crate::operations::{OperationError, Result};
 
@@ -49,9 +48,9 @@ pub async fn start_now(ctx: &Context, name: &str, dry_run: bool) -> Result<Vec<S
             return Ok(nodes);
         }
     }
-    Err(OperationError::Conflict(Explanation::boxed(
+    Err(OperationError::state(
         format!("the resync of volume {name} is still delayed"),
         format!("the engine on {owner} did not respond, or the resync failed again"),
         format!("see the cause: storctl volume describe {name}"),
-    )))
+    ))
 }

@@ -18,9 +18,7 @@ use uuid::Uuid;
 use crate::cluster::{Context, ReadView};
 use crate::operations::lookup::{require_unlocked, require_volume};
 use crate::operations::replicas::replica_count::{self, chosen_min_in_sync};
-use crate::operations::{
-    Done, Draft, Explanation, OperationError, Options, Result, Running, submit, volumes::trash,
-};
+use crate::operations::{Done, Draft, OperationError, Options, Result, Running, submit, volumes::trash};
 
 /// Drafts a rollback that can be undone until it completes.
 pub fn draft(volume: &Volume, snapshot: &Snapshot, observed: &Observations) -> RollBack {
@@ -74,11 +72,11 @@ pub fn reinstate<'a>(ctx: &'a Context, volume: &'a Volume, since: u64, options: 
                 .iter()
                 .map(|one| format!("pool {} on {}", one.pool, one.node))
                 .collect();
-            return Err(OperationError::Conflict(Explanation::boxed(
+            return Err(OperationError::state(
                 format!("that content of volume {name} is not available"),
                 format!("It is only in {}.", places.join(", ")),
                 "bring one of those pools back online",
-            )));
+            ));
         }
         let action = Action::Reinstate(Reinstate {
             item,

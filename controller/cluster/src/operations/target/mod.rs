@@ -144,11 +144,11 @@ pub async fn draft_create(ctx: &Context, request: &TargetSpec) -> Result<Action>
     let facts = rows.facts(view);
     if let Some(node) = facts.address_owner() {
         let title = format!("the address {} is in use by node {}", address.addr(), node.name);
-        return Err(OperationError::Conflict(Explanation::boxed(
+        return Err(OperationError::state(
             title,
             "",
             "choose an address that no machine has",
-        )));
+        ));
     }
     refuse(
         format!("no node can serve target {}", request.name),
@@ -221,11 +221,11 @@ fn refuse(title: String, obstacle: Option<String>) -> Result<()> {
     let Some(obstacle) = obstacle else {
         return Ok(());
     };
-    Err(OperationError::Conflict(Explanation::boxed(
+    Err(OperationError::state(
         title,
         format!("Reason: {obstacle}."),
         "fix the cause, or choose other nodes",
-    )))
+    ))
 }
 
 fn node_list(names: &[String]) -> Result<Vec<String>> {

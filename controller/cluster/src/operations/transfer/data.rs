@@ -118,11 +118,7 @@ pub fn read<'a>(ctx: &'a Context, id: &'a str, offset: u64, length: u64) -> BoxF
 }
 
 fn closed(id: &str, detail: &str) -> OperationError {
-    OperationError::Conflict(Explanation::boxed(
-        format!("transfer {id} is not open"),
-        detail,
-        "start it again",
-    ))
+    OperationError::state(format!("transfer {id} is not open"), detail, "start it again")
 }
 
 fn check_range(offset: u64, length: u64, size: u64) -> Result<()> {
@@ -164,11 +160,7 @@ impl NodeError {
                 "check the node, and retry",
             ))
         } else {
-            OperationError::Conflict(Explanation::boxed(
-                title,
-                self.detail,
-                "fix the cause, and start again",
-            ))
+            OperationError::state(title, self.detail, "fix the cause, and start again")
         }
     }
 }

@@ -24,7 +24,7 @@ use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
 use super::lookup::{require_snapshot, require_volume};
-use super::{Draft, Explanation, OperationError, Options, Result, Running, submit, volumes::volume_create};
+use super::{Draft, OperationError, Options, Result, Running, submit, volumes::volume_create};
 use crate::cluster::{Context, ReadView};
 
 /// A new import replaces one of the same name that has been silent for this long. `storctl` renews every 2 s.
@@ -58,7 +58,14 @@ async fn free_name(ctx: &Context, id: Uuid, name: &str, options: Options) -> Res
     let other = all
         .iter()
         .find(|one| one.imports(volume.row.volume) && one.id != id);
-    let busy = |title, remedy| Err(OperationError::NameBusy(Explanation::boxed(title, "", remedy)));
+    let busy = |title, remedy| {
+        Err(OperationError::coded(
+            stor_api::transfer::NAME_BUSY,
+            title,
+            "",
+            remedy,
+        ))
+    };
     match other.filter(|_| volume.is_importing()) {
         Some(other) => {
             if !options.dry_run
@@ -97,9 +104,7 @@ pub fn start_export(ctx: &Context, request: ExportRequest, options: Options) -> 
             if let Some(reason) = recovery::stale_reason(&row, &view.observations) {
                 let title = format!("the catalogue is out of date for volume {volume}");
                 let remedy = format!("run `storctl volume adopt {volume}`");
-                return Err(OperationError::Conflict(Explanation::boxed(
-                    title, reason, remedy,
-                )));
+                return Err(OperationError::state(title, reason, remedy));
             }
             let name = format!("export-{:08x}", id.as_fields().0);
             steps.push(format!("create the temporary snapshot {volume}@{name}"));

@@ -18,8 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::cluster::{Context, ReadView};
 use crate::operations::lookup::{require_unlocked, require_volume};
 use crate::operations::{
-    AttachObstacle, Done, Draft, Explanation, MAX_ATTEMPTS, OperationError, Options, Result, Running, plan,
-    run, volumes::transport,
+    Done, Draft, MAX_ATTEMPTS, OperationError, Options, Result, Running, plan, run, volumes::transport,
 };
 
 /// How long an attach waits for the replicas of a volume that is still being created.
@@ -43,7 +42,7 @@ pub fn attach<'a>(
             let mut view = ctx.read_view().await?;
             let row = require_volume(&mut view, name).await?;
             let attach = match draft_attach(&mut view, &row, spec, spec.force || options.force).await {
-                Err(error @ OperationError::Attach(AttachObstacle::NodeOffline, _)) => {
+                Err(error @ OperationError::Conflict("node-offline", _)) => {
                     // End the read transaction before waiting.
                     let observed = view.end();
                     if ctx
@@ -198,8 +197,8 @@ async fn wait_ready(ctx: &Context, name: &str) -> Result<()> {
             return Ok(());
         }
         if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
-            return Err(blocked(
-                AttachObstacle::NotReady,
+            return Err(OperationError::coded(
+                "not-ready",
                 format!("volume {name} is still being created"),
                 "Some of its nodes have not created their replicas yet.",
                 "check its replicas with `storctl replica list`; an offline node or a failed pool \
@@ -227,8 +226,8 @@ fn reject_pending_detach(view: &ReadView, row: &Volume, spec: &AttachmentSpec) -
     } else {
         format!("The detach is blocked: {}.", existing.reason)
     };
-    Err(blocked(
-        AttachObstacle::Detaching,
+    Err(OperationError::coded(
+        "detaching",
         format!(
             "volume {} is being detached from node {}",
             row.name, existing.node
@@ -264,8 +263,8 @@ async fn transport_for(
         }
     }
     if !view.observations.online(&node.name) {
-        return Err(blocked(
-            AttachObstacle::NodeOffline,
+        return Err(OperationError::coded(
+            "node-offline",
             format!("node {} is not connected", node.name),
             "The attach request cannot be delivered to its satellite.",
             "start stor-satellite on the node and check that it can reach every controller",
@@ -333,16 +332,12 @@ fn explain(rejected: Rejected, row: &Volume, spec: &AttachmentSpec) -> Operation
             "every attachment needs --shared, including the first: detach the volume from node {owner}, \
              and attach it there again with --shared"
         );
-        return blocked(AttachObstacle::Exclusive, rejected.to_string(), &detail, &remedy);
+        return OperationError::coded("attached", rejected.to_string(), &detail, &remedy);
     }
     rejected.into()
 }
 
 fn contended(volume: &str) -> OperationError {
     let title = format!("the state of volume {volume} keeps changing concurrently");
-    blocked(AttachObstacle::Contended, title, "", "retry the request")
-}
-
-fn blocked(obstacle: AttachObstacle, title: String, detail: &str, remedy: &str) -> OperationError {
-    OperationError::Attach(obstacle, Explanation::boxed(title, detail, remedy))
+    OperationError::coded("busy", title, "", "retry the request")
 }

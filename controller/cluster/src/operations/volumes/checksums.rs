@@ -9,7 +9,7 @@ use stor_decisions::verdict::{self, Doubt, Objection, Verdict};
 
 use crate::cluster::Context;
 use crate::operations::lookup::require_volume;
-use crate::operations::{Draft, Explanation, OperationError, Options, Result, Running, submit};
+use crate::operations::{Draft, OperationError, Options, Result, Running, submit};
 
 /// Turns the checksums of a volume on or off. Only force turns them off while a copy is damaged or suspect.
 pub fn set(ctx: &Context, change: SetChecksums, options: Options) -> Running<'_> {
@@ -56,9 +56,9 @@ fn reject_damage(volume: &Volume, observed: &Observations) -> Result<()> {
     } else {
         return Ok(());
     };
-    Err(OperationError::Conflict(Explanation::boxed(
+    Err(OperationError::state(
         format!("cannot turn off the checksums of volume {name}"),
         format!("{found}, and clients could then read wrong data."),
         format!("{remedy}; or add --force"),
-    )))
+    ))
 }

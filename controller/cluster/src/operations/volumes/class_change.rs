@@ -2,7 +2,7 @@
 //! repeated request continues with the remaining steps.
 
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::volume::{ChangeVolumeClass, SetMinInSync, Volume};
+use stor_catalogue::volume::{ChangeVolumeClass, ReplicaCount, SetMinInSync, SetReplicaCount, Volume};
 use stor_catalogue::{Action, class};
 use stor_decisions::placement;
 
@@ -14,10 +14,11 @@ use crate::operations::replicas::{class_of, guard};
 use crate::operations::volumes::volume_create::min_in_sync;
 use crate::operations::{Attempt, Draft, Explanation, OperationError, Options, Result};
 
+/// `wanted_min` replaces the minimum of in-sync replicas that was chosen for the volume.
 pub(in crate::operations) async fn draft(
     attempt: &mut Attempt<'_>,
     name: &str,
-    class: &str,
+    (class, wanted_min): (&str, Option<u8>),
     expect: Option<u64>,
     options: Options,
 ) -> Result<Draft> {
@@ -45,7 +46,10 @@ pub(in crate::operations) async fn draft(
     })?;
     let old_class = class_of(view, &volume).await?;
     let desired = placement::placement_spec(&volume.spec, volume.class_rules(old_class.as_ref())).replicas;
-    let chosen = chosen_min_in_sync(&volume, desired);
+    let chosen = match wanted_min {
+        Some(_) => Some(min_in_sync(wanted_min, usize::from(rules.replicas))?),
+        None => chosen_min_in_sync(&volume, desired),
+    };
     let min = chosen.unwrap_or(min_in_sync(None, usize::from(rules.replicas))?);
     let loss = check_steps(view, &volume, &steps, min.min(rules.replicas), &evidence, options).await?;
     if min > rules.replicas {
@@ -63,17 +67,34 @@ pub(in crate::operations) async fn draft(
     });
     let mut actions = vec![change];
     // Cap a default minimum at the current number of in-sync replicas. A higher minimum would suspend writes.
-    let min = usize::from(min).min(volume.row.in_sync().count());
-    if let Some(min) = u8::try_from(min).ok().filter(|min| *min > 0 && chosen.is_none()) {
-        actions.push(Action::SetMinInSync(SetMinInSync {
-            name: name.to_owned(),
+    let (name, capped) = (
+        name.to_owned(),
+        min.min(u8::try_from(volume.row.in_sync().count()).unwrap_or(min)),
+    );
+    let explicit = wanted_min.is_some();
+    if explicit && capped < min {
+        // Only this command accepts a minimum for replicas that are not in sync yet.
+        let count = ReplicaCount {
+            replicas: rules.replicas,
+            min_in_sync: min,
+            explicit,
+        };
+        actions.push(Action::SetReplicaCount(SetReplicaCount {
+            name: name.clone(),
             expect: None,
-            min,
-            explicit: false,
+            count,
+        }));
+    } else if capped > 0 && (explicit || chosen.is_none()) {
+        actions.push(Action::SetMinInSync(SetMinInSync {
+            name: name.clone(),
+            expect: None,
+            min: capped,
+            explicit,
         }));
     }
     actions.extend(steps.iter().map(|step| action_for(&volume, step)));
     let mut lines = vec![format!("change volume {name} to class {class}")];
+    lines.extend(wanted_min.map(|min| format!("set min-in-sync of volume {name} to {min}")));
     lines.extend(describe_steps(&volume, &steps));
     Ok(Draft::of_several(actions, lines)
         .with_consequences(loss)

@@ -15,7 +15,7 @@ use stor_decisions::protection;
 
 use crate::cluster::{Context, ReadView};
 use crate::operations::lookup::require_volume;
-use crate::operations::{Draft, Explanation, OperationError, Options, Result, Running, run};
+use crate::operations::{Draft, OperationError, Options, Result, Running, run};
 
 /// How long the trash keeps something.
 #[derive(Clone, Copy, Debug)]
@@ -90,7 +90,7 @@ pub async fn find(view: &mut ReadView, key: &str) -> Result<Volume> {
                 one.trash.as_ref()?.deleted
             ))
         };
-        return Err(OperationError::Conflict(Explanation::boxed(
+        return Err(OperationError::state(
             format!("the trash has {} volumes that were named {key}", found.len()),
             found
                 .iter()
@@ -99,7 +99,7 @@ pub async fn find(view: &mut ReadView, key: &str) -> Result<Volume> {
                 .collect::<Vec<_>>()
                 .join("\n"),
             "give one of the IDs, or a name that `storctl volume list --deleted` shows under KEPT AS",
-        )));
+        ));
     }
     found
         .pop()
@@ -159,9 +159,7 @@ async fn draft_rename(
     };
     if let Some((reason, remedy)) = holder_of_name(view, &volume).await? {
         let title = format!("cannot rename volume {old}");
-        return Err(OperationError::Conflict(Explanation::boxed(
-            title, reason, remedy,
-        )));
+        return Err(OperationError::state(title, reason, remedy));
     }
     // Of two renames at once, the second must find that the old name is gone.
     command(view, &volume, new, expect.or(Some(volume.row.revision))).await

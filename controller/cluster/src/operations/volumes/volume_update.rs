@@ -1,4 +1,4 @@
-//! Changes one setting of a volume, which may be in use.
+//! Changes the settings of a volume, which may be in use.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::operations::{
     Attempt, Done, Draft, Explanation, OperationError, Options, Result, Running, run, volumes::class_change,
 };
 
-/// Changes the size, the minimum of in-sync replicas, the properties, the limits or the class of a volume.
+/// Changes the size of a volume, or any of its class, its minimum of in-sync replicas, its limits and its properties.
 /// With `expect`, only if the volume has that revision.
 pub fn update<'a>(
     ctx: &'a Context,
@@ -30,21 +30,17 @@ pub fn update<'a>(
     options: Options,
 ) -> Running<'a> {
     Box::pin(async move {
-        let fields_set = [
-            wanted.size_bytes.is_some(),
-            wanted.min_in_sync.is_some(),
-            wanted.properties.is_some(),
-            wanted.limits.is_some(),
-            wanted.class.is_some(),
-        ];
-        if fields_set.into_iter().filter(|is_set| *is_set).count() != 1 {
+        let rest = VolumeChange {
+            size_bytes: None,
+            ..wanted.clone()
+        };
+        if wanted.size_bytes.is_some() != (rest == VolumeChange::default()) {
             return Err(OperationError::invalid(
-                "a change must set exactly one of size_bytes, min_in_sync, properties, limits and class",
+                "a change must set either size_bytes, or some of min_in_sync, properties, limits and class",
             ));
         }
-        let running = run(ctx, options, |attempt| match &wanted.class {
-            Some(class) => Box::pin(class_change::draft(attempt, name, class, expect, options)),
-            None => Box::pin(draft(attempt, name, wanted, expect)),
+        let running = run(ctx, options, |attempt| {
+            Box::pin(draft(attempt, name, wanted, expect, options))
         });
         let done = running.await?;
         let mut keys = wanted.properties.iter().flat_map(BTreeMap::keys);
@@ -60,19 +56,33 @@ async fn draft(
     attempt: &mut Attempt<'_>,
     name: &str,
     wanted: &VolumeChange,
-    expect: Option<u64>,
+    mut expect: Option<u64>,
+    options: Options,
 ) -> Result<Draft> {
     let bytes = wanted.size_bytes.map(size::check_volume).transpose();
     let bytes = bytes.map_err(OperationError::invalid)?;
+    // The first command changes the revision, so only it can expect one.
+    let mut draft = match &wanted.class {
+        Some(class) => {
+            class_change::draft(attempt, name, (class, wanted.min_in_sync), expect.take(), options).await?
+        }
+        None => Draft::unchanged(),
+    };
     let view = attempt.view().await?;
     let volume = require_volume(view, name).await?;
-    let (action, steps) = match (bytes, wanted.limits, &wanted.properties) {
-        (Some(bytes), ..) => grow_to(view, &volume, expect, bytes).await?,
-        (None, Some(limits), _) => set_limits(&volume, expect, limits),
-        (None, None, Some(properties)) => set_properties(&volume, expect, properties)?,
-        (None, None, None) => set_min_in_sync(&volume, expect, wanted.min_in_sync)?,
-    };
-    Ok(Draft::new(action, steps))
+    if let Some(bytes) = bytes {
+        draft.push(grow_to(view, &volume, expect.take(), bytes).await?);
+    }
+    if wanted.min_in_sync.is_some() && wanted.class.is_none() {
+        draft.push(set_min_in_sync(&volume, expect.take(), wanted.min_in_sync)?);
+    }
+    if let Some(limits) = wanted.limits {
+        draft.push(set_limits(&volume, expect.take(), limits));
+    }
+    if let Some(properties) = &wanted.properties {
+        draft.push(set_properties(&volume, expect, properties)?);
+    }
+    Ok(draft)
 }
 
 /// Sends the volume's desired state to the nodes where it is attached. A change of properties marks no node as
@@ -96,15 +106,11 @@ async fn grow_to(
     let grows = bytes > volume.row.size;
     if grows && volume.standby {
         let title = format!("cannot resize standby {}", volume.name);
-        return Err(OperationError::Conflict(Explanation::boxed(
-            title,
-            "",
-            "resize its primary",
-        )));
+        return Err(OperationError::state(title, "", "resize its primary"));
     }
     if grows && volume.deletion_deferred {
         let title = format!("cannot resize volume {}, because it is deleted", volume.name);
-        return Err(OperationError::Conflict(Explanation::boxed(title, "", "")));
+        return Err(OperationError::state(title, "", ""));
     }
     let action = Action::ResizeVolume(ResizeVolume {
         name: volume.name.clone(),
@@ -195,11 +201,11 @@ fn set_min_in_sync(
     let is_met = usize::from(min) <= volume.row.in_sync().count();
     // With a minimum above the replicas that stay, a move or a removal would wait forever without a warning.
     if is_met && min > volume.row.min_in_sync && usize::from(min) > staying {
-        return Err(OperationError::Conflict(Explanation::boxed(
+        return Err(OperationError::state(
             format!("cannot set min-in-sync of volume {name} to {min}"),
             format!("A replica is being moved or removed, which leaves {staying}."),
             format!("raise both: storctl volume set {name} --replicas {min} --min-in-sync {min}"),
-        )));
+        ));
     }
     let action = Action::SetMinInSync(SetMinInSync {
         name: volume.name.clone(),

@@ -1,20 +1,18 @@
 //! Handlers for the cluster CA and its rotation.
 
-use axum::Extension;
 use axum::Json;
 use axum::http::HeaderMap;
 use axum::response::IntoResponse;
 use stor_api::objects::{Authority, AuthorityBehind, TokenRenewed};
-use stor_api::problem::Problem;
 use stor_catalogue::Action;
 use stor_catalogue::api_token::RenewApiToken;
 use stor_catalogue::ca::trusted_cas;
-use stor_cluster::cluster::{ClusterError, Context};
+use stor_cluster::cluster::ClusterError;
 use stor_cluster::security::ca_rotation::{self, BeginError, CaSyncError};
 use stor_decisions::status::ca_rotation::Progress;
 
 use crate::auth::authenticate;
-use crate::extract::{MutationOptions, NoParams, Params};
+use crate::extract::{Mutation, Plain};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, no_content, plan};
 
@@ -54,27 +52,13 @@ impl From<BeginError> for Failure {
     }
 }
 
-/// Get the cluster CA. During a CA rotation, the response also lists the nodes and controllers without a new
-/// certificate.
-#[utoipa::path(get, path = "/api/v1/authority", operation_id = "authority_get", tag = "cluster",
-    responses((status = 200, body = Authority), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Plain(ctx): Plain) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let progress = ca_rotation::progress(ctx.cluster(), &mut view).await?;
     Ok(Json(to_api(progress)).into_response())
 }
 
-/// Start a CA rotation. A new CA issues all further certificates; the previous CA stays trusted until it is
-/// dropped.
-#[utoipa::path(post, path = "/api/v1/authority/succeed", operation_id = "authority_succeed", tag = "cluster", params(MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn succeed(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn succeed(Mutation(ctx, options): Mutation) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let progress = ca_rotation::progress(ctx.cluster(), &mut view).await?;
     drop(view);
@@ -117,13 +101,7 @@ fn dependents(progress: &Progress) -> Vec<String> {
     pending.chain(tokens).chain(tenants).collect()
 }
 
-/// Finish a CA rotation. Only the current CA is trusted afterwards.
-#[utoipa::path(post, path = "/api/v1/authority/drop-former", operation_id = "authority_drop_former", tag = "cluster",
-    params(MutationOptions), responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn drop_former(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn drop_former(Mutation(ctx, options): Mutation) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let progress = ca_rotation::progress(ctx.cluster(), &mut view).await?;
     let known = trusted_cas(view.rows()).await.map_err(ClusterError::from)?;
@@ -144,17 +122,11 @@ pub(in crate::handlers) async fn drop_former(
     let action = Action::DropPreviousCa {
         current: current_ca.unwrap_or_default(),
     };
-    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
+    change(&ctx, options, action, step).await?;
+    Ok(no_content())
 }
 
-/// Pin the caller's API token to the current CA. Only the fingerprint at the end of the token changes.
-#[utoipa::path(post, path = "/api/v1/own-token/renew", operation_id = "tokens_renew", tag = "tokens", params(MutationOptions),
-    responses((status = 200, body = TokenRenewed), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn renew_token(
-    Extension(ctx): Extension<Context>,
-    headers: HeaderMap,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn renew_token(Mutation(ctx, options): Mutation, headers: HeaderMap) -> HandlerResult {
     let Some(id) = authenticate::token_of(&headers) else {
         return Err(Failure::invalid(
             "cannot renew the token: the request was not authenticated with an API token",
@@ -170,8 +142,6 @@ pub(in crate::handlers) async fn renew_token(
         ca_fingerprint: fingerprint.clone(),
     });
     let step = "record that the token is pinned to the current CA".to_owned();
-    change(&ctx, options, action, step, |_| async {
-        Ok(Json(TokenRenewed { fingerprint }).into_response())
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    Ok(Json(TokenRenewed { fingerprint }).into_response())
 }

@@ -7,14 +7,13 @@ use axum::response::IntoResponse;
 use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
 use stor_api::objects::{ControllerRole, DEFAULT_CONTROLLERS, JoinToken, JoinTokenSpec, MemberRole};
-use stor_api::problem::Problem;
 use stor_catalogue::enrollment::NewToken;
 use stor_catalogue::{Action, Time, node};
 use stor_cluster::cluster::Context;
 use stor_pki::TokenError;
 
 use crate::auth::authorize::Authorized;
-use crate::extract::{Body, MutationOptions, Params};
+use crate::extract::{Body, Mutation};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change};
 
@@ -50,15 +49,9 @@ async fn require_new_member(ctx: &Context, caller: &Authorized, spec: &JoinToken
     }
 }
 
-/// Create a single-use join token for one node or controller. It ends the earlier ones for that name.
-#[utoipa::path(post, path = "/api/v1/join-tokens", operation_id = "join_tokens_create", tag = "cluster", params(MutationOptions),
-    request_body = JoinTokenSpec,
-    responses((status = 201, body = JoinToken, description = "The token is returned only in this response"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn create(
+    Mutation(ctx, options): Mutation,
     Extension(caller): Extension<Authorized>,
-    Params(options): Params<MutationOptions>,
     Body(spec): Body<JoinTokenSpec>,
 ) -> HandlerResult {
     let (kind, role) = match spec.role {
@@ -80,14 +73,12 @@ pub(in crate::handlers) async fn create(
         tenant: None,
     });
     let step = format!("create a join token for {role} {}", spec.name);
-    change(&ctx, options, action, step, |_| async {
-        let created = JoinToken {
-            role: spec.role,
-            name: spec.name.clone(),
-            token: token.reveal(),
-            expires_at: expires.to_string(),
-        };
-        Ok((StatusCode::CREATED, Json(created)).into_response())
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    let created = JoinToken {
+        role: spec.role,
+        name: spec.name.clone(),
+        token: token.reveal(),
+        expires_at: expires.to_string(),
+    };
+    Ok((StatusCode::CREATED, Json(created)).into_response())
 }

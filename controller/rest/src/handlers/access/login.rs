@@ -10,7 +10,6 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::objects::{Login, LoginMethods, LoginRequest};
-use stor_api::problem::Problem;
 use stor_catalogue::command::By;
 use stor_catalogue::{Action, login};
 use stor_cluster::cluster::{Cluster, Context};
@@ -56,9 +55,6 @@ impl From<stor_oidc::Error> for Failure {
     }
 }
 
-/// List the ways to log in.
-#[utoipa::path(get, path = "/api/v1/login", operation_id = "login_methods", tag = "tokens",
-    responses((status = 200, body = LoginMethods), (status = "default", body = Problem)))]
 pub(in crate::handlers) async fn methods(
     State(proxy): State<Arc<LeaderProxy>>,
     _: Params<NoParams>,
@@ -71,11 +67,6 @@ pub(in crate::handlers) async fn methods(
     Ok(Json(methods).into_response())
 }
 
-/// Take a step of a login through the OpenID provider.
-///
-/// The first step returns the provider's page. The second takes the browser's return, and starts a session.
-#[utoipa::path(post, path = "/api/v1/login", operation_id = "login_step", tag = "tokens",
-    request_body = LoginRequest, responses((status = 200, body = Login), (status = "default", body = Problem)))]
 pub(in crate::handlers) async fn step(
     State(proxy): State<Arc<LeaderProxy>>,
     _: Params<NoParams>,

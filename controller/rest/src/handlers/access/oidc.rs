@@ -3,19 +3,19 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use axum::{Extension, Json};
 use stor_api::objects::{MappingsChange, OidcClient, OidcSettings, TokenRole};
-use stor_api::problem::Problem;
 use stor_catalogue::{Action, login};
 use stor_cluster::cluster::{Context, ReadView};
+use stor_cluster::operations::Options;
 use stor_cluster::operations::{Draft, submit};
 use stor_oidc::Provider;
 
-use crate::extract::{Body, MutationOptions, NoParams, Params};
+use crate::extract::{Body, Mutation, Plain};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, finish, no_content, object};
+use crate::response::{HandlerResult, applied, change, no_content, object};
 
 /// Time limit for each request to the provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,37 +84,19 @@ async fn show(ctx: &Context) -> HandlerResult {
     Ok(object(StatusCode::OK, revision, &settings))
 }
 
-/// Get the settings of the OpenID provider, without the client's secret.
-#[utoipa::path(get, path = "/api/v1/oidc", operation_id = "oidc_get", tag = "tokens",
-    responses((status = 200, body = OidcSettings), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Plain(ctx): Plain) -> HandlerResult {
     show(&ctx).await
 }
 
-/// Tell whether a client secret is stored.
-#[utoipa::path(get, path = "/api/v1/oidc/client", operation_id = "oidc_client", tag = "tokens",
-    responses((status = 200, body = OidcClient), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn client(
-    Extension(ctx): Extension<Context>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn client(Plain(ctx): Plain) -> HandlerResult {
     let client = OidcClient {
         has_secret: settings(ctx.read_view().await?).await?.0.client_secret.is_some(),
     };
     Ok(Json(client).into_response())
 }
 
-/// Replace the settings of the OpenID provider. A change ends the sessions of all its users.
-///
-/// The leader first reads the provider's metadata and keys.
-#[utoipa::path(post, path = "/api/v1/oidc", operation_id = "oidc_set", tag = "tokens", params(MutationOptions),
-    request_body = OidcSettings, responses((status = 200, body = OidcSettings), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn set(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn set(
+    Mutation(ctx, options): Mutation,
     Body(mut settings): Body<OidcSettings>,
 ) -> HandlerResult {
     normalize(&mut settings).map_err(Failure::invalid)?;
@@ -147,12 +129,8 @@ pub(in crate::handlers) async fn set(
     .await
 }
 
-/// Add, replace or remove some mappings of groups. A change ends the sessions of all users.
-#[utoipa::path(patch, path = "/api/v1/oidc", operation_id = "oidc_map", tag = "tokens", params(MutationOptions),
-    request_body = MappingsChange, responses((status = 200, body = OidcSettings), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn change_mappings(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn change_mappings(
+    Mutation(ctx, options): Mutation,
     Body(change): Body<MappingsChange>,
 ) -> HandlerResult {
     if change.map.len().max(change.unmap.len()) > *MAPPINGS.end() {
@@ -181,7 +159,7 @@ pub(in crate::handlers) async fn change_mappings(
 
 async fn store(
     ctx: &Context,
-    options: MutationOptions,
+    options: Options,
     settings: OidcSettings,
     expect: Option<u64>,
     notes: Vec<String>,
@@ -193,16 +171,11 @@ async fn store(
     let settings = Some(Box::new(settings));
     let action = Action::SetOidc { settings, expect };
     let draft = Draft::new(action, vec![step]).with_notes(notes);
-    finish(submit(ctx, options.into(), draft).await?, |_| show(ctx)).await
+    applied(submit(ctx, options, draft).await?)?;
+    show(ctx).await
 }
 
-/// Remove the OpenID provider, and end the sessions of its users.
-#[utoipa::path(delete, path = "/api/v1/oidc", operation_id = "oidc_delete", tag = "tokens", params(MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn delete(Mutation(ctx, options): Mutation) -> HandlerResult {
     settings(ctx.read_view().await?).await?;
     let step = "remove the OpenID provider, and end the sessions of its users".to_owned();
     change(
@@ -213,7 +186,7 @@ pub(in crate::handlers) async fn delete(
             expect: None,
         },
         step,
-        async |_| Ok(no_content()),
     )
-    .await
+    .await?;
+    Ok(no_content())
 }

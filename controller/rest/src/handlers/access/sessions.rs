@@ -4,15 +4,14 @@ use axum::http::HeaderMap;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use jiff::Timestamp;
-use stor_api::objects::{Login, Page, Session};
-use stor_api::problem::Problem;
+use stor_api::objects::{Login, Session};
 use stor_catalogue::{Action, api_token, login};
-use stor_cluster::cluster::{Cluster, Context, now};
+use stor_cluster::cluster::{Cluster, now};
 use stor_pki::AccessToken;
 
 use crate::auth::authenticate::token_of;
 use crate::auth::authorize::Authorized;
-use crate::extract::{ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::extract::{Change, List, Plain};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, no_content, paginate};
 
@@ -78,14 +77,10 @@ pub(in crate::handlers) fn opened(session: login::Session, token: &AccessToken) 
     Json(login)
 }
 
-/// Start a session of the web console with the caller's access. It ends with the caller's token at the latest.
-#[utoipa::path(post, path = "/api/v1/own-session", operation_id = "sessions_open", tag = "tokens",
-    responses((status = 200, body = Login), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn open(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn open(
+    Plain(ctx): Plain,
     Extension(caller): Extension<Authorized>,
     headers: HeaderMap,
-    _: Params<NoParams>,
 ) -> HandlerResult {
     let parent =
         token_of(&headers).ok_or_else(|| Failure::invalid("a session needs a request with an API token"))?;
@@ -105,14 +100,7 @@ pub(in crate::handlers) async fn open(
     Ok(opened(session, &token).into_response())
 }
 
-/// End the caller's session. An API token stays valid.
-#[utoipa::path(delete, path = "/api/v1/own-session", operation_id = "sessions_close", tag = "tokens",
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn close(
-    Extension(ctx): Extension<Context>,
-    headers: HeaderMap,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn close(Plain(ctx): Plain, headers: HeaderMap) -> HandlerResult {
     let name = token_of(&headers).unwrap_or_default();
     if login::session(ctx.read_view().await?.rows(), &name)
         .await?
@@ -123,13 +111,7 @@ pub(in crate::handlers) async fn close(
     Ok(no_content())
 }
 
-/// List the sessions that have not expired.
-#[utoipa::path(get, path = "/api/v1/sessions", operation_id = "sessions_list", tag = "tokens", params(ListParams),
-    responses((status = 200, body = Page<Session>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     let rows = login::sessions(ctx.read_view().await?.rows(), &now()).await?;
     Ok(paginate(
         rows.into_iter().map(to_api).collect(),
@@ -138,18 +120,11 @@ pub(in crate::handlers) async fn list(
     ))
 }
 
-/// Revoke a session immediately. `user:NAME` in place of the ID revokes all sessions of that user.
-#[utoipa::path(delete, path = "/api/v1/sessions/{session}", operation_id = "sessions_delete", tag = "tokens",
-    params(("session" = String, Path), MutationOptions), responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn delete(Change(ctx, name, options, _): Change) -> HandlerResult {
     let (step, is_user) = (format!("revoke session {name}"), name.starts_with("user:"));
     let action = Action::EndSession { name };
-    let result = change(&ctx, options, action, step, async |_| Ok(no_content())).await;
-    result.map_err(|failure| match failure.code() {
+    let result = change(&ctx, options, action, step).await;
+    result.map(|_| no_content()).map_err(|failure| match failure.code() {
         "not-found" if is_user => failure.remedy(
             "`storctl session list` shows the users with a session, and `storctl token list` who created each token",
         ),

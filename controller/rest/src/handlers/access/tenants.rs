@@ -1,12 +1,10 @@
 //! Handlers for tenants, their quotas and the join token for their nodes.
 
-use axum::Extension;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::name;
-use stor_api::objects::{JoinToken, Limits, MemberRole, Page, Tenant, TenantChange, TenantSpec};
-use stor_api::problem::Problem;
+use stor_api::objects::{JoinToken, Limits, MemberRole, Tenant, TenantChange, TenantSpec};
 use stor_catalogue::Action;
 use stor_catalogue::ceiling::SetCeiling;
 use stor_catalogue::enrollment::NewToken;
@@ -14,7 +12,7 @@ use stor_catalogue::outcome::Kind;
 use stor_catalogue::tenant::{self, ChangeTenant, DeleteTenant, StoredTenantSpec};
 use stor_cluster::cluster::{Context, ReadView};
 
-use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::extract::{Body, Change, List, Mutation, Named};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, created, no_content, object, page};
 
@@ -49,28 +47,14 @@ pub(in crate::handlers) async fn require_tenant(
     found.ok_or_else(|| Failure::not_found(Kind::Tenant, name))
 }
 
-/// List tenants, sorted by name.
-#[utoipa::path(get, path = "/api/v1/tenants", operation_id = "tenants_list", tag = "tenants", params(ListParams),
-    responses((status = 200, body = Page<Tenant>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let rows = tenant::tenants(view.rows(), &list.after, list.limit() + 1).await?;
     let tenants = rows.into_iter().map(to_api).collect();
     Ok(page(tenants, &list, |tenant: &Tenant| tenant.name.clone()))
 }
 
-/// Get a tenant with its quotas and usage.
-#[utoipa::path(get, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_get", tag = "tenants",
-    params(("tenant" = String, Path)),
-    responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Named(ctx, name): Named) -> HandlerResult {
     show(&ctx, &name, StatusCode::OK).await
 }
 
@@ -94,16 +78,7 @@ fn pools(mut pools: Vec<String>) -> Result<Vec<String>, Failure> {
     Ok(pools)
 }
 
-/// Create a tenant.
-#[utoipa::path(post, path = "/api/v1/tenants", operation_id = "tenants_create", tag = "tenants", params(MutationOptions),
-    request_body = TenantSpec,
-    responses((status = 201, body = Tenant), (status = 200, body = Tenant, description = "The tenant already exists"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
-    Body(spec): Body<TenantSpec>,
-) -> HandlerResult {
+pub(super) async fn create(Mutation(ctx, options): Mutation, Body(spec): Body<TenantSpec>) -> HandlerResult {
     name::check(name::Kind::Tenant, &spec.name).map_err(Failure::invalid)?;
     let tenant_spec = StoredTenantSpec {
         name: spec.name.clone(),
@@ -113,25 +88,12 @@ pub(in crate::handlers) async fn create(
         max_snapshots: spec.quota_snapshots,
     };
     let step = format!("create tenant {}", spec.name);
-    change(
-        &ctx,
-        options,
-        Action::CreateTenant(tenant_spec),
-        step,
-        |outcome| show(&ctx, &spec.name, created(&outcome)),
-    )
-    .await
+    let outcome = change(&ctx, options, Action::CreateTenant(tenant_spec), step).await?;
+    show(&ctx, &spec.name, created(&outcome)).await
 }
 
-/// Change the quotas and pools of a tenant. Its existing objects are not affected.
-#[utoipa::path(patch, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_set", tag = "tenants",
-    params(("tenant" = String, Path), MutationOptions), request_body = TenantChange,
-    responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn set(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
+pub(super) async fn set(
+    Change(ctx, name, options, expect): Change,
     Body(update): Body<TenantChange>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
@@ -160,20 +122,13 @@ pub(in crate::handlers) async fn set(
             expect,
         }),
         step,
-        |_| show(&ctx, &name, StatusCode::OK),
     )
-    .await
+    .await?;
+    show(&ctx, &name, StatusCode::OK).await
 }
 
-/// Replace the I/O ceiling for each volume of a tenant. It applies to attached volumes immediately.
-#[utoipa::path(post, path = "/api/v1/tenants/{tenant}/ceiling", operation_id = "tenants_set_ceiling", tag = "tenants",
-    params(("tenant" = String, Path), MutationOptions), request_body = Limits,
-    responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn set_ceiling(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
+pub(super) async fn set_ceiling(
+    Change(ctx, name, options, expect): Change,
     Body(ceiling): Body<Limits>,
 ) -> HandlerResult {
     let action = Action::SetTenantCeiling(SetCeiling {
@@ -182,34 +137,18 @@ pub(in crate::handlers) async fn set_ceiling(
         ceiling: ceiling.into(),
     });
     let step = format!("change the I/O ceiling of tenant {name}");
-    change(&ctx, options, action, step, |_| show(&ctx, &name, StatusCode::OK)).await
+    change(&ctx, options, action, step).await?;
+    show(&ctx, &name, StatusCode::OK).await
 }
 
-/// Delete a tenant that owns no objects. Its tokens are revoked.
-#[utoipa::path(delete, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_delete", tag = "tenants",
-    params(("tenant" = String, Path), MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
-) -> HandlerResult {
+pub(super) async fn delete(Change(ctx, name, options, expect): Change) -> HandlerResult {
     let step = format!("delete tenant {name} and revoke its tokens");
     let action = Action::DeleteTenant(DeleteTenant { name, expect });
-    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
+    change(&ctx, options, action, step).await?;
+    Ok(no_content())
 }
 
-/// Create a reusable join token for the tenant's diskless nodes. The previous token is revoked.
-#[utoipa::path(post, path = "/api/v1/tenants/{tenant}/join-token", operation_id = "tenants_join_token", tag = "tenants",
-    params(("tenant" = String, Path), MutationOptions),
-    responses((status = 201, body = JoinToken, description = "The token is returned only in this response"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn join_token(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn join_token(Change(ctx, name, options, _): Change) -> HandlerResult {
     let pin = ctx.cluster().credentials.authority().pin();
     let token = stor_pki::JoinToken::generate(pin)?;
     let action = Action::AddToken(NewToken {
@@ -222,14 +161,12 @@ pub(in crate::handlers) async fn join_token(
         tenant: Some(name.clone()),
     });
     let step = format!("create a join token for the nodes of tenant {name} and revoke the previous token");
-    change(&ctx, options, action, step, |_| async {
-        let created = JoinToken {
-            role: MemberRole::Node,
-            name: name.clone(),
-            token: token.reveal(),
-            expires_at: NEVER_EXPIRES.to_owned(),
-        };
-        Ok((StatusCode::CREATED, Json(created)).into_response())
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    let created = JoinToken {
+        role: MemberRole::Node,
+        name: name.clone(),
+        token: token.reveal(),
+        expires_at: NEVER_EXPIRES.to_owned(),
+    };
+    Ok((StatusCode::CREATED, Json(created)).into_response())
 }

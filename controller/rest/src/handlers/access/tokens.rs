@@ -8,15 +8,14 @@ use axum::http::{StatusCode, Uri};
 use axum::response::IntoResponse;
 use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
-use stor_api::objects::{Audited, NewToken, Page, Token, TokenRole, TokenSpec};
-use stor_api::problem::Problem;
+use stor_api::objects::{Audited, NewToken, Token, TokenRole, TokenSpec};
 use stor_catalogue::api_token::{self, ApiToken, DeleteApiToken, NewApiToken, Role};
 use stor_catalogue::source_network::Network;
 use stor_catalogue::{Action, Time, audit};
 use stor_cluster::cluster::Context;
 use stor_pki::AccessToken;
 
-use crate::extract::{Body, IfMatch, ListParams, MutationOptions, Params, PathParams, query};
+use crate::extract::{Body, Change, List, ListParams, Mutation, query};
 use crate::handlers::cluster::log_filter::LogParams;
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, no_content, page};
@@ -67,29 +66,14 @@ fn canonical_networks(networks: &[String]) -> Result<Vec<String>, Failure> {
     Ok(networks.iter().map(Network::to_string).collect())
 }
 
-/// List API tokens, without their secrets.
-#[utoipa::path(get, path = "/api/v1/tokens", operation_id = "tokens_list", tag = "tokens", params(ListParams),
-    responses((status = 200, body = Page<Token>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let tokens = api_token::tokens(view.rows(), &list.after, list.limit() + 1).await?;
     let tokens = tokens.into_iter().map(to_api).collect();
     Ok(page(tokens, &list, |token: &Token| token.name.clone()))
 }
 
-/// Create an API token.
-#[utoipa::path(post, path = "/api/v1/tokens", operation_id = "tokens_create", tag = "tokens", params(MutationOptions),
-    request_body = TokenSpec,
-    responses((status = 201, body = NewToken, description = "The token is returned only in this response"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
-    Body(spec): Body<TokenSpec>,
-) -> HandlerResult {
+pub(super) async fn create(Mutation(ctx, options): Mutation, Body(spec): Body<TokenSpec>) -> HandlerResult {
     name::check(name::Kind::Token, &spec.name).map_err(Failure::invalid)?;
     let expires = match spec.days {
         None => None,
@@ -140,37 +124,24 @@ pub(in crate::handlers) async fn create(
         tenant: spec.tenant.clone(),
         networks,
     });
-    change(&ctx, options, action, step, |_| async {
-        let created = NewToken {
-            name: spec.name.clone(),
-            role: spec.role,
-            token: token.reveal(),
-            expires_at: expires.as_ref().map(Time::to_string),
-        };
-        Ok((StatusCode::CREATED, Json(created)).into_response())
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    let created = NewToken {
+        name: spec.name.clone(),
+        role: spec.role,
+        token: token.reveal(),
+        expires_at: expires.as_ref().map(Time::to_string),
+    };
+    Ok((StatusCode::CREATED, Json(created)).into_response())
 }
 
-/// Revoke an API token immediately.
-#[utoipa::path(delete, path = "/api/v1/tokens/{token}", operation_id = "tokens_delete", tag = "tokens",
-    params(("token" = String, Path), MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
-) -> HandlerResult {
+pub(super) async fn delete(Change(ctx, name, options, expect): Change) -> HandlerResult {
     let step = format!("revoke token {name}");
     let action = Action::DeleteApiToken(DeleteApiToken { name, expect });
-    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
+    change(&ctx, options, action, step).await?;
+    Ok(no_content())
 }
 
-/// List the entries of the audit log, oldest first.
-#[utoipa::path(get, path = "/api/v1/audit", operation_id = "audit_list", tag = "tokens", params(ListParams, LogParams),
-    responses((status = 200, body = Page<Audited>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn audit(Extension(ctx): Extension<Context>, uri: Uri) -> HandlerResult {
+pub(super) async fn audit(Extension(ctx): Extension<Context>, uri: Uri) -> HandlerResult {
     let (log, rest) = LogParams::split(&uri)?;
     let list: ListParams = query(&rest)?;
     let after = match list.after.as_str() {

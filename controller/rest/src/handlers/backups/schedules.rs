@@ -3,8 +3,7 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use jiff::Timestamp;
-use stor_api::objects::{CATALOGUE_VOLUME, Page, Schedule, ScheduleChange, ScheduleRun, ScheduleSpec};
-use stor_api::problem::Problem;
+use stor_api::objects::{CATALOGUE_VOLUME, Schedule, ScheduleChange, ScheduleRun, ScheduleSpec};
 use stor_catalogue::api_token::Role;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::schedule::{
@@ -18,12 +17,10 @@ use stor_decisions::schedule::requested_run;
 use uuid::Uuid;
 
 use crate::auth::authorize::{Authorized, Requirement};
-use crate::extract::{
-    Body, IfMatch, ListParams, MutationOptions, NoParams, ObjectChange, Params, PathParams,
-};
+use crate::extract::{Body, Change, List, Mutation, Named};
 use crate::handlers::backups::schedule_spec;
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, finish, no_content, object, page};
+use crate::response::{HandlerResult, applied, change, created, no_content, object, page};
 
 async fn to_api(view: &mut ReadView, row: &schedule::Schedule) -> Result<Schedule, Failure> {
     let mut item = summary(view.rows(), row).await?;
@@ -44,13 +41,7 @@ async fn volumes(view: &mut ReadView, schedule: &str, target: &Target) -> Result
     Ok(names)
 }
 
-/// List snapshot schedules, sorted by name.
-#[utoipa::path(get, path = "/api/v1/schedules", operation_id = "schedules_list", tag = "schedules", params(ListParams),
-    responses((status = 200, body = Page<Schedule>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let mut items = Vec::new();
     for row in schedule::schedules(view.rows()).await? {
@@ -61,14 +52,7 @@ pub(in crate::handlers) async fn list(
     Ok(page(items, &list, |item: &Schedule| item.name.clone()))
 }
 
-/// Get a snapshot schedule.
-#[utoipa::path(get, path = "/api/v1/schedules/{schedule}", operation_id = "schedules_get", tag = "schedules", params(("schedule" = String, Path)),
-    responses((status = 200, body = Schedule), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Named(ctx, name): Named) -> HandlerResult {
     show_schedule(&ctx, &name, StatusCode::OK).await
 }
 
@@ -79,18 +63,9 @@ async fn show_schedule(ctx: &Context, name: &str, status: StatusCode) -> Handler
     Ok(object(status, row.revision, &to_api(&mut view, &row).await?))
 }
 
-/// Create a snapshot schedule.
-///
-/// Each run takes a snapshot named `NAME-YYYYMMDD-HHMM` of every volume that matches at that time. When a
-/// snapshot is ready, the schedule deletes its older snapshots of that volume that no retention rule keeps.
-/// With a remote, each snapshot is backed up, and the rules apply to the backups.
-#[utoipa::path(post, path = "/api/v1/schedules", operation_id = "schedules_create", tag = "schedules", params(MutationOptions), request_body = ScheduleSpec,
-    responses((status = 201, body = Schedule), (status = 200, body = Schedule, description = "The schedule already exists"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn create(
+    Mutation(ctx, options): Mutation,
     Extension(caller): Extension<Authorized>,
-    Params(options): Params<MutationOptions>,
     Body(request): Body<ScheduleSpec>,
 ) -> HandlerResult {
     let name = &request.name;
@@ -108,10 +83,8 @@ pub(in crate::handlers) async fn create(
         name: name.clone(),
         spec,
     });
-    change(&ctx, options, action, step, |outcome| {
-        show_schedule(&ctx, name, created(&outcome))
-    })
-    .await
+    let outcome = change(&ctx, options, action, step).await?;
+    show_schedule(&ctx, name, created(&outcome)).await
 }
 
 /// Loads a schedule that the caller may change. Those of the catalogue are for administrators.
@@ -124,18 +97,9 @@ async fn changeable(ctx: &Context, caller: Authorized, name: &str) -> Result<sch
     Ok(row)
 }
 
-/// Change, pause or resume a schedule. It keeps its snapshots and backups.
-#[utoipa::path(patch, path = "/api/v1/schedules/{schedule}", operation_id = "schedules_set", tag = "schedules",
-    params(("schedule" = String, Path), MutationOptions), request_body = ScheduleChange,
-    responses((status = 200, body = Schedule), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn set(
+pub(super) async fn set(
     Extension(caller): Extension<Authorized>,
-    ObjectChange {
-        ctx,
-        name,
-        options,
-        expect,
-    }: ObjectChange,
+    Change(ctx, name, options, expect): Change,
     Body(request): Body<ScheduleChange>,
 ) -> HandlerResult {
     let row = changeable(&ctx, caller, &name).await?;
@@ -164,20 +128,13 @@ pub(in crate::handlers) async fn set(
     });
     let mut actions = vec![action];
     actions.extend(confirms.then(|| Action::ConfirmRetention { name: name.clone() }));
-    let done = submit(&ctx, options.into(), Draft::of_several(actions, vec![step])).await?;
-    finish(done, |_| show_schedule(&ctx, &name, StatusCode::OK)).await
+    applied(submit(&ctx, options, Draft::of_several(actions, vec![step])).await?)?;
+    show_schedule(&ctx, &name, StatusCode::OK).await
 }
 
-/// Start a run of a schedule now, even if it is paused. The retention rules count it like any other run.
-#[utoipa::path(post, path = "/api/v1/schedules/{schedule}/run", operation_id = "schedules_run", tag = "schedules",
-    params(("schedule" = String, Path), MutationOptions),
-    responses((status = 202, body = ScheduleRun, description = "The run has ended when the schedule is no longer running"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn run(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn run(
+    Change(ctx, name, options, _): Change,
     Extension(caller): Extension<Authorized>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
 ) -> HandlerResult {
     let row = changeable(&ctx, caller, &name).await?;
     let run = requested_run(&row, Timestamp::now());
@@ -212,21 +169,13 @@ pub(in crate::handlers) async fn run(
         schedule: row.id,
         run,
     });
-    change(&ctx, options, action, step, |_| async {
-        Ok(object(StatusCode::ACCEPTED, row.revision, &started))
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    Ok(object(StatusCode::ACCEPTED, row.revision, &started))
 }
 
-/// Delete a snapshot schedule. Its snapshots are kept, and no schedule prunes them afterwards.
-#[utoipa::path(delete, path = "/api/v1/schedules/{schedule}", operation_id = "schedules_delete", tag = "schedules", params(("schedule" = String, Path), MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn delete(
+    Change(ctx, name, options, expect): Change,
     Extension(caller): Extension<Authorized>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
 ) -> HandlerResult {
     let existing = schedule::named(ctx.read_view().await?.rows(), &name).await?;
     if existing.is_some_and(|one| one.spec.target == Target::Catalogue) {
@@ -234,5 +183,6 @@ pub(in crate::handlers) async fn delete(
     }
     let step = format!("delete schedule {name} and keep its snapshots");
     let action = Action::DeleteSchedule(DeleteSchedule { name, expect });
-    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
+    change(&ctx, options, action, step).await?;
+    Ok(no_content())
 }

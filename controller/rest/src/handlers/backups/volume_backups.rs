@@ -4,8 +4,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{Backup, BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreSpec};
-use stor_api::problem::Problem;
+use stor_api::objects::{BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreSpec};
 use stor_backup::Query;
 use stor_catalogue::api_token::Role;
 use stor_catalogue::outcome::Kind;
@@ -17,7 +16,7 @@ use stor_cluster::operations::{backups::backup_deletion, backups::restore_in_pla
 use stor_decisions::status;
 
 use crate::auth::authorize::{Authorized, Requirement};
-use crate::extract::{Body, ListParams, MutationOptions, NoParams, Params, PathParams, flag};
+use crate::extract::{Body, Change, List, ListParams, Named, Params, PathParams, flag};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, dry_run, page};
 
@@ -106,15 +105,7 @@ pub(in crate::handlers) fn query(list: ListParams) -> Query {
     }
 }
 
-/// List the complete backups in a remote, including those of other clusters. A page has at most 100.
-#[utoipa::path(get, path = "/api/v1/remotes/{remote}/backups", operation_id = "backups_list", tag = "backups",
-    params(("remote" = String, Path), ListParams),
-    responses((status = 200, body = Page<Backup>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    PathParams(remote): PathParams<String>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List, PathParams(remote): PathParams<String>) -> HandlerResult {
     let listing = backup::list(&ctx, &remote, query(list), Shelf::Kept).await?;
     let damaged = rows::damaged(ctx.read_view().await?.rows(), Some(&remote)).await?;
     let items = listing
@@ -128,28 +119,17 @@ pub(in crate::handlers) async fn list(
     .into_response())
 }
 
-/// Start a job that backs up a snapshot. The snapshot is taken if it does not exist.
-#[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups", operation_id = "backups_create", tag = "backups",
-    params(("remote" = String, Path), MutationOptions), request_body = BackupSpec,
-    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
-    PathParams(remote): PathParams<String>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn create(
+    Change(ctx, remote, options, _): Change,
     Body(spec): Body<BackupSpec>,
 ) -> HandlerResult {
     Ok(respond(
         &ctx,
-        backup::create(&ctx, &remote, &spec, options.into()).await?,
+        backup::create(&ctx, &remote, &spec, options).await?,
     ))
 }
 
-/// Get a backup.
-#[utoipa::path(get, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}", operation_id = "backups_get",
-    tag = "backups", params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), OwnerParams),
-    responses((status = 200, body = Backup), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
+pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     PathParams(path): PathParams<BackupPath>,
     Params(params): Params<OwnerParams>,
@@ -163,14 +143,7 @@ pub(in crate::handlers) async fn show(ctx: &Context, address: Address<'_>) -> Ha
     Ok(Json(status::backup::backup(address.remote, entry, &damaged)).into_response())
 }
 
-/// Delete a backup. It is moved to the trash, so its job has finished at once.
-///
-/// If it is damaged, or its volume had the trash turned off, the job removes it and the data that no other backup uses.
-#[utoipa::path(delete, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}", operation_id = "backups_delete",
-    tag = "backups", params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
-    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
+pub(super) async fn delete(
     Extension(ctx): Extension<Context>,
     Extension(caller): Extension<Authorized>,
     PathParams(path): PathParams<BackupPath>,
@@ -184,12 +157,7 @@ pub(in crate::handlers) async fn delete(
     ))
 }
 
-/// Start a job that downloads a backup and checks every chunk. The job fails if one is damaged.
-#[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}/verify", operation_id = "backups_verify",
-    tag = "backups", params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
-    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn verify(
+pub(super) async fn verify(
     Extension(ctx): Extension<Context>,
     PathParams(path): PathParams<BackupPath>,
     Params(params): Params<JobParams>,
@@ -201,13 +169,7 @@ pub(in crate::handlers) async fn verify(
     ))
 }
 
-/// Create a volume from a backup. The volume is `creating` until its job is done, and is deleted if the job fails.
-#[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}/restore",
-    operation_id = "backups_restore", tag = "backups", request_body = RestoreSpec,
-    params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
-    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn restore(
+pub(super) async fn restore(
     Extension(ctx): Extension<Context>,
     PathParams(path): PathParams<BackupPath>,
     Params(params): Params<JobParams>,
@@ -220,15 +182,7 @@ pub(in crate::handlers) async fn restore(
     ))
 }
 
-/// Restore a backup into an existing, detached volume, and keep its previous content in a snapshot.
-///
-/// Only the chunks that differ are downloaded. The volume cannot be attached until a restore or a rollback completes.
-#[utoipa::path(post, path = "/api/v1/remotes/{remote}/backups/{volume}/{name}/restore-into",
-    operation_id = "backups_restore_into", tag = "backups", request_body = RestoreInto,
-    params(("remote" = String, Path), ("volume" = String, Path), ("name" = String, Path), JobParams),
-    responses((status = 202, body = BackupJob), (status = 200, body = BackupJob, description = "The job already exists"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn restore_into(
+pub(super) async fn restore_into(
     Extension(ctx): Extension<Context>,
     PathParams(path): PathParams<BackupPath>,
     Params(params): Params<JobParams>,
@@ -239,13 +193,7 @@ pub(in crate::handlers) async fn restore_into(
     Ok(respond(&ctx, queued))
 }
 
-/// List the unfinished and the recent backup jobs, oldest first.
-#[utoipa::path(get, path = "/api/v1/backup-jobs", operation_id = "backups_jobs", tag = "backups", params(ListParams),
-    responses((status = 200, body = Page<BackupJob>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn jobs(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn jobs(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let filter = (ctx.tenant().or(list.tenant.as_deref()), list.volume.as_deref());
     let found = rows::jobs(view.rows(), filter, &list.after, list.limit() + 1).await?;
@@ -271,32 +219,17 @@ async fn show_job(ctx: &Context, id: &str) -> HandlerResult {
     ))
 }
 
-/// Get a backup job.
-#[utoipa::path(get, path = "/api/v1/backup-jobs/{job}", operation_id = "backups_job", tag = "backups",
-    params(("job" = String, Path)), responses((status = 200, body = BackupJob), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn job(
-    Extension(ctx): Extension<Context>,
-    PathParams(id): PathParams<String>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn job(Named(ctx, id): Named) -> HandlerResult {
     show_job(&ctx, &id).await
 }
 
-/// Cancel a backup job. A cancelled restore deletes its volume. A finished job is returned unchanged.
-#[utoipa::path(delete, path = "/api/v1/backup-jobs/{job}", operation_id = "backups_cancel", tag = "backups",
-    params(("job" = String, Path), MutationOptions),
-    responses((status = 200, body = BackupJob), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn cancel(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn cancel(
+    Change(ctx, id, options, _): Change,
     Extension(caller): Extension<Authorized>,
-    PathParams(id): PathParams<String>,
-    Params(options): Params<MutationOptions>,
 ) -> HandlerResult {
     let job = require_job(&ctx, &id).await?;
     require_admin_for_catalogue(&job.backup.volume, caller)?;
     let action = Action::CancelBackupJob { id: job.id };
-    change(&ctx, options, action, format!("cancel backup job {id}"), |_| {
-        show_job(&ctx, &id)
-    })
-    .await
+    change(&ctx, options, action, format!("cancel backup job {id}")).await?;
+    show_job(&ctx, &id).await
 }

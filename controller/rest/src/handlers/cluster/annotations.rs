@@ -6,8 +6,7 @@ use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use stor_api::name;
-use stor_api::objects::{Annotation, Page};
-use stor_api::problem::Problem;
+use stor_api::objects::Page;
 use stor_catalogue::annotation::{self, AnnotationKind, AnnotationWrite, DeleteAnnotation};
 use stor_catalogue::api_token::Role;
 use stor_catalogue::{Action, Outcome};
@@ -15,17 +14,15 @@ use stor_cluster::cluster::Context;
 use utoipa::ToSchema;
 
 use crate::auth::authorize::{Authorized, Requirement};
-use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::extract::{Body, Change, List, Named, PathParams};
 use crate::handlers::cluster::annotation_value;
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, no_content, object};
 
 /// The path of an annotation.
-#[derive(Debug, Deserialize, utoipa::IntoParams)]
-#[into_params(parameter_in = Path)]
+#[derive(Debug, Deserialize)]
 pub(in crate::handlers) struct Key {
     /// `volume`, `snapshot`, `class`, `node`, `pool` or `cluster`.
-    #[param(value_type = String)]
     kind: AnnotationKind,
     /// The object's name: `VOLUME@NAME` for a snapshot, `POOL@NODE` for a pool, and any name for the cluster.
     name: String,
@@ -114,15 +111,9 @@ fn to_api(kind: AnnotationKind, row: annotation::Annotation) -> Result<RawAnnota
     })
 }
 
-/// List the annotations of one kind, sorted by name. A page ends early at about 4 MiB.
-#[utoipa::path(get, path = "/api/v1/annotations/{kind}", operation_id = "annotations_list", tag = "annotations",
-    params(("kind" = String, Path, description = "`volume`, `snapshot`, `class`, `node`, `pool` or `cluster`."),
-        ListParams),
-    responses((status = 200, body = Page<Annotation>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn list(
+    List(ctx, list): List,
     PathParams(kind): PathParams<AnnotationKind>,
-    Params(list): Params<ListParams>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let (rows, has_more) =
@@ -134,15 +125,7 @@ pub(in crate::handlers) async fn list(
     Ok(Json(Page { items, next }).into_response())
 }
 
-/// Get an annotation.
-#[utoipa::path(get, path = "/api/v1/annotations/{kind}/{name}", operation_id = "annotations_get",
-    tag = "annotations", params(Key),
-    responses((status = 200, body = Annotation), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    PathParams(key): PathParams<Key>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Named(ctx, key): Named<Key>) -> HandlerResult {
     show(&ctx, &key, StatusCode::OK).await
 }
 
@@ -155,20 +138,9 @@ async fn show(ctx: &Context, key: &Key, status: StatusCode) -> HandlerResult {
     Ok(object(status, row.revision, &to_api(key.kind, row)?))
 }
 
-/// Write an annotation, if it still has the given revision. The object need not exist.
-///
-/// Tenants can write only `volume` and `snapshot` annotations. The kinds `node`, `pool` and `cluster` require
-/// the role admin.
-#[utoipa::path(post, path = "/api/v1/annotations/{kind}/{name}", operation_id = "annotations_set",
-    tag = "annotations", params(Key, MutationOptions), request_body = AnnotationSpec,
-    responses((status = 201, body = Annotation),
-        (status = 200, body = Annotation, description = "The annotation existed"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn set(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn set(
+    Change(ctx, key, options, _): Change<Key>,
     Extension(caller): Extension<Authorized>,
-    PathParams(key): PathParams<Key>,
-    Params(options): Params<MutationOptions>,
     Body(spec): Body<AnnotationSpec>,
 ) -> HandlerResult {
     key.check_writer(caller)?;
@@ -181,29 +153,29 @@ pub(in crate::handlers) async fn set(
         expect: spec.revision,
     });
     let step = format!("write {}", key.kind.object(&key.name));
-    let respond = |outcome| match outcome {
-        Outcome::Created => show(&ctx, &key, StatusCode::CREATED),
-        _ => show(&ctx, &key, StatusCode::OK),
-    };
-    let response = change(&ctx, options, action, step, respond).await;
-    response.map_err(Failure::without_precondition)
+    let outcome = change(&ctx, options, action, step).await;
+    let is_new = outcome.map_err(Failure::without_precondition)? == Outcome::Created;
+    show(
+        &ctx,
+        &key,
+        if is_new {
+            StatusCode::CREATED
+        } else {
+            StatusCode::OK
+        },
+    )
+    .await
 }
 
-/// Delete an annotation. Each kind requires the same role as for writing.
-#[utoipa::path(delete, path = "/api/v1/annotations/{kind}/{name}", operation_id = "annotations_delete",
-    tag = "annotations", params(Key, MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn delete(
+    Change(ctx, key, options, expect): Change<Key>,
     Extension(caller): Extension<Authorized>,
-    PathParams(key): PathParams<Key>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
 ) -> HandlerResult {
     key.check_writer(caller)?;
     key.check_name()?;
     let Key { kind, name } = key;
     let step = format!("delete {}", kind.object(&name));
     let action = Action::DeleteAnnotation(DeleteAnnotation { kind, name, expect });
-    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
+    change(&ctx, options, action, step).await?;
+    Ok(no_content())
 }

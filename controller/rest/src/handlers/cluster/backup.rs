@@ -12,7 +12,6 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use stor_api::problem::Problem;
 use stor_catalogue::api_token::Role;
 use stor_catalogue::command::By;
 use stor_cluster::catalogue_backup::{BackupError, CatalogueBackup};
@@ -53,15 +52,9 @@ pub(crate) struct BackupParams {
 #[derive(utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[expect(dead_code, reason = "represents the stream in the OpenAPI document")]
-struct Backup(Vec<u8>);
+pub(in crate::handlers) struct Backup(Vec<u8>);
 
-/// Download a backup of the catalogue. It contains every change that was acknowledged before the request.
-#[utoipa::path(get, path = "/api/v1/backup", operation_id = "controller_backup", tag = "controller", params(BackupParams),
-    responses((status = 200, body = Backup, content_type = "application/octet-stream",
-        description = "Input for `stor-controller init --restore`. It ends with a checksum, which detects an \
-             incomplete download"),
-        (status = "default", body = Problem)))]
-pub(crate) async fn download(
+pub(in crate::handlers) async fn download(
     State(proxy): State<Arc<LeaderProxy>>,
     Extension(caller): Extension<Caller>,
     Params(params): Params<BackupParams>,

@@ -1,25 +1,18 @@
 //! Handler that names the cluster.
 
+use axum::Json;
 use axum::response::IntoResponse;
-use axum::{Extension, Json};
 use stor_api::name::{NAME_FORM, RESERVED};
 use stor_api::objects::ClusterName;
-use stor_api::problem::Problem;
 use stor_backup::site;
 use stor_catalogue::Action;
-use stor_cluster::cluster::Context;
 
-use crate::extract::{Body, MutationOptions, Params};
+use crate::extract::{Body, Mutation};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change};
 
-/// Give the cluster a name, which the status, the console and the mirrors of other clusters show. Its ID stays the same.
-#[utoipa::path(post, path = "/api/v1/cluster/rename", operation_id = "cluster_rename", tag = "cluster",
-    params(MutationOptions), request_body = ClusterName,
-    responses((status = 200, body = ClusterName), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn rename(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn rename(
+    Mutation(ctx, options): Mutation,
     Body(request): Body<ClusterName>,
 ) -> HandlerResult {
     let name = request.name.clone();
@@ -30,6 +23,6 @@ pub(in crate::handlers) async fn rename(
         )));
     }
     let step = format!("rename the cluster to {name}");
-    let respond = async |_| Ok(Json(request).into_response());
-    change(&ctx, options, Action::RenameCluster { name }, step, respond).await
+    change(&ctx, options, Action::RenameCluster { name }, step).await?;
+    Ok(Json(request).into_response())
 }

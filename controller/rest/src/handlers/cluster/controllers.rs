@@ -1,10 +1,8 @@
 //! Handlers for listing and removing controllers and for transferring leadership.
 
-use axum::Extension;
 use axum::Json;
 use axum::response::IntoResponse;
-use stor_api::objects::{Controller, ControllerRole, Page};
-use stor_api::problem::Problem;
+use stor_api::objects::{Controller, ControllerRole};
 use stor_catalogue::Action;
 use stor_catalogue::enrollment::RevokeJoinTokens;
 use stor_catalogue::outcome::Kind;
@@ -12,17 +10,11 @@ use stor_cluster::cluster::Context;
 use stor_cluster::reconcile::status::controllers;
 use stor_raft::MembershipError;
 
-use crate::extract::{ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::extract::{Change, List, Named};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, no_content, paginate, plan};
 
-/// List controllers.
-#[utoipa::path(get, path = "/api/v1/controllers", operation_id = "controllers_list", tag = "controllers", params(ListParams),
-    responses((status = 200, body = Page<Controller>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     // Confirm leadership first: only the current leader knows which controllers are online.
     ctx.read_view().await?;
     Ok(paginate(
@@ -40,15 +32,7 @@ async fn find(ctx: &Context, name: &str) -> Result<Controller, Failure> {
         .ok_or_else(|| Failure::not_found(Kind::Controller, name))
 }
 
-/// Get a controller.
-#[utoipa::path(get, path = "/api/v1/controllers/{controller}", operation_id = "controllers_get", tag = "controllers",
-    params(("controller" = String, Path)),
-    responses((status = 200, body = Controller), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Named(ctx, name): Named) -> HandlerResult {
     Ok(Json(find(&ctx, &name).await?).into_response())
 }
 
@@ -77,15 +61,7 @@ async fn finish_audited(ctx: &Context, change: &str, result: Result<(), Membersh
     Ok(no_content())
 }
 
-/// Remove a controller from the cluster permanently.
-#[utoipa::path(delete, path = "/api/v1/controllers/{controller}", operation_id = "controllers_delete", tag = "controllers",
-    params(("controller" = String, Path), MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn delete(Change(ctx, name, options, _): Change) -> HandlerResult {
     let controller = find(&ctx, &name).await?;
     // Check this before leadership is transferred, the audit log is written or tokens are revoked.
     ctx.cluster().raft.check_removable(controller.id).await?;
@@ -126,15 +102,7 @@ pub(in crate::handlers) async fn delete(
     finish_audited(&ctx, &change, removed).await
 }
 
-/// Transfer leadership to a controller.
-#[utoipa::path(post, path = "/api/v1/controllers/{controller}/transfer-leader", operation_id = "controllers_transfer_leader", tag = "controllers",
-    params(("controller" = String, Path), MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn transfer_leader(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn transfer_leader(Change(ctx, name, options, _): Change) -> HandlerResult {
     let controller = find(&ctx, &name).await?;
     ctx.cluster().raft.check_transfer_target(controller.id).await?;
     if options.dry_run {

@@ -5,7 +5,6 @@ use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
 use stor_api::objects::{Event, Page, Severity};
-use stor_api::problem::Problem;
 use stor_catalogue::event;
 use stor_cluster::cluster::Context;
 use stor_decisions::status;
@@ -42,11 +41,7 @@ pub(in crate::handlers) struct EventParams {
     severity: Option<Severity>,
 }
 
-/// List events, oldest first. `?watch=1` streams new events (server-sent events). The newest 10,000 events
-/// are kept.
-#[utoipa::path(get, path = "/api/v1/events", operation_id = "controllers_events", tag = "cluster", params(EventParams, LogParams),
-    responses((status = 200, body = Page<Event>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn events(Extension(ctx): Extension<Context>, uri: Uri) -> HandlerResult {
+pub(super) async fn events(Extension(ctx): Extension<Context>, uri: Uri) -> HandlerResult {
     let (log, rest) = LogParams::split(&uri)?;
     let query: EventParams = extract::query(&rest)?;
     let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE);

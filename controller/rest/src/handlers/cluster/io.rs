@@ -3,12 +3,10 @@
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{ClusterHistory, IoReport};
-use stor_api::problem::Problem;
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::io;
 
-use crate::extract::{NoParams, Params};
+use crate::extract::{Params, Plain};
 use crate::response::HandlerResult;
 
 /// Number of volumes and of nodes if the request has no `limit`.
@@ -27,10 +25,7 @@ pub(in crate::handlers) struct IoParams {
     limit: Option<u64>,
 }
 
-/// Get the current I/O rates of the busiest volumes and nodes, and the totals of the last five minutes.
-#[utoipa::path(get, path = "/api/v1/io", operation_id = "volumes_io", tag = "volumes", params(IoParams),
-    responses((status = 200, body = IoReport), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
+pub(super) async fn get(
     Extension(ctx): Extension<Context>,
     Params(query): Params<IoParams>,
 ) -> HandlerResult {
@@ -38,12 +33,6 @@ pub(in crate::handlers) async fn get(
     Ok(Json(io::report(&ctx, query.volume.as_deref(), limit).await?).into_response())
 }
 
-/// Get the I/O and the pool usage of the last 24 hours.
-#[utoipa::path(get, path = "/api/v1/history", operation_id = "controllers_history", tag = "cluster",
-    responses((status = 200, body = ClusterHistory), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn history(
-    Extension(ctx): Extension<Context>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn history(Plain(ctx): Plain) -> HandlerResult {
     Ok(Json(io::history(&ctx).await?).into_response())
 }

@@ -3,17 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use stor_api::problem::Problem;
-use stor_cluster::cluster::Context;
 use stor_cluster::operations::backups::schedule;
 use stor_cluster::reconcile::status::summarize;
 
-use crate::extract::{NoParams, Params};
+use crate::extract::Plain;
 use crate::metrics::{cluster, volumes};
 use crate::problem::Failure;
 use crate::response::HandlerResult;
@@ -27,10 +24,6 @@ fn text_response(text: Bytes) -> Response {
     ([(header::CONTENT_TYPE, PROMETHEUS_CONTENT_TYPE)], text).into_response()
 }
 
-/// Get the controller and cluster metrics in the Prometheus text format.
-#[utoipa::path(get, path = "/metrics", operation_id = "controller_metrics", tag = "controller",
-    responses((status = 200, body = String, content_type = "text/plain"),
-        (status = "default", body = Problem)))]
 pub(in crate::handlers) async fn of_controller(
     State(proxy): State<Arc<LeaderProxy>>,
 ) -> Result<Response, Failure> {
@@ -62,13 +55,6 @@ async fn public_page(proxy: &LeaderProxy) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// Get the metrics of each volume that the caller can access, in the Prometheus text format.
-#[utoipa::path(get, path = "/api/v1/metrics", operation_id = "volumes_metrics", tag = "volumes",
-    responses((status = 200, body = String, content_type = "text/plain"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn of_volumes(
-    Extension(ctx): Extension<Context>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn of_volumes(Plain(ctx): Plain) -> HandlerResult {
     Ok(text_response(volumes::page(&ctx).await?.into()))
 }

@@ -1,26 +1,17 @@
 //! Handlers for the cluster status and the consistency findings.
 
+use axum::Json;
 use axum::response::IntoResponse;
-use axum::{Extension, Json};
-use stor_api::objects::{Check, Page, Status};
-use stor_api::problem::Problem;
 use stor_catalogue::volume::{self, VolumeFilter};
 use stor_catalogue::{cluster, cluster_name, node, snapshot};
-use stor_cluster::cluster::Context;
 use stor_cluster::reconcile::status::summarize;
 use stor_decisions::status;
 
-use crate::extract::{ListParams, NoParams, Params};
+use crate::extract::{List, Plain};
 use crate::handlers::access::tenants::require_tenant;
 use crate::response::{HandlerResult, paginate};
 
-/// Get a summary of the cluster's status. A tenant gets only its own volumes and their checks.
-#[utoipa::path(get, path = "/api/v1/status", operation_id = "controllers_status", tag = "cluster",
-    responses((status = 200, body = Status), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn status(
-    Extension(ctx): Extension<Context>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn status(Plain(ctx): Plain) -> HandlerResult {
     let mut triage = ctx.cluster().triage(ctx.read_view().await?).await?;
     let name = cluster_name::own(triage.view.rows()).await?;
     let mut status = if let Some(tenant) = ctx.tenant() {
@@ -40,13 +31,7 @@ pub(in crate::handlers) async fn status(
     Ok(Json(status).into_response())
 }
 
-/// List inconsistencies between the catalogue and the data on the nodes, each with a remedy.
-#[utoipa::path(get, path = "/api/v1/differences", operation_id = "controllers_differences", tag = "cluster", params(ListParams),
-    responses((status = 200, body = Page<Check>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn differences(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn differences(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let nodes = node::nodes(view.rows()).await?;
     let mut volumes = volume::volumes_matching(view.rows(), VolumeFilter::All).await?;

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{CANDIDATE_PROPERTY, Disk, Node, NodeChange, NodeKind, NodeSpec, Page};
-use stor_api::problem::Problem;
+use stor_api::objects::{CANDIDATE_PROPERTY, Disk, Node, NodeChange, NodeKind, NodeSpec};
 use stor_catalogue::Action;
 use stor_catalogue::node::{self, ChangeNode, DeleteNode, StoredNodeSpec};
 use stor_catalogue::outcome::Kind;
@@ -14,17 +13,11 @@ use stor_cluster::cluster::Context;
 use stor_decisions::status;
 
 use crate::auth::authorize::Authorized;
-use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::extract::{Body, Change, List, Mutation, Named};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, created, no_content, object, page, paginate};
 
-/// List nodes, sorted by name.
-#[utoipa::path(get, path = "/api/v1/nodes", operation_id = "nodes_list", tag = "nodes", params(ListParams),
-    responses((status = 200, body = Page<Node>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     if view.tenant().is_some() {
         let mut rows = node::nodes(view.rows()).await?;
@@ -43,14 +36,7 @@ pub(in crate::handlers) async fn list(
     Ok(page(nodes, &list, |node: &Node| node.name.clone()))
 }
 
-/// Get a node.
-#[utoipa::path(get, path = "/api/v1/nodes/{node}", operation_id = "nodes_get", tag = "nodes", params(("node" = String, Path)),
-    responses((status = 200, body = Node), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Named(ctx, name): Named) -> HandlerResult {
     show_node(&ctx, &name, StatusCode::OK).await
 }
 
@@ -67,14 +53,9 @@ pub(in crate::handlers) async fn show_node(ctx: &Context, name: &str, status: St
     ))
 }
 
-/// Register a node.
-#[utoipa::path(post, path = "/api/v1/nodes", operation_id = "nodes_create", tag = "nodes", params(MutationOptions), request_body = NodeSpec,
-    responses((status = 201, body = Node), (status = 200, body = Node, description = "The node is already registered"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
+pub(super) async fn create(
+    Mutation(ctx, options): Mutation,
     Extension(caller): Extension<Authorized>,
-    Params(options): Params<MutationOptions>,
     Body(spec): Body<NodeSpec>,
 ) -> HandlerResult {
     let is_plain = spec.tenant.is_none() && spec.properties.is_empty();
@@ -98,10 +79,8 @@ pub(in crate::handlers) async fn create(
         tenant: spec.tenant,
     };
     let step = format!("register node {} at {}", node_spec.name, node_spec.address);
-    change(&ctx, options, Action::RegisterNode(node_spec), step, |outcome| {
-        show_node(&ctx, &spec.name, created(&outcome))
-    })
-    .await
+    let outcome = change(&ctx, options, Action::RegisterNode(node_spec), step).await?;
+    show_node(&ctx, &spec.name, created(&outcome)).await
 }
 
 /// The host of a node's address. A port is dropped, because the satellite reports the one it listens on.
@@ -119,15 +98,9 @@ fn node_properties(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, 
     Ok(properties)
 }
 
-/// Change a node's address or properties.
-#[utoipa::path(patch, path = "/api/v1/nodes/{node}", operation_id = "nodes_set", tag = "nodes", params(("node" = String, Path), MutationOptions),
-    request_body = NodeChange, responses((status = 200, body = Node), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn set(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn set(
+    Change(ctx, name, options, expect): Change,
     Extension(caller): Extension<Authorized>,
-    IfMatch(expect): IfMatch,
     Body(update): Body<NodeChange>,
 ) -> HandlerResult {
     let is_candidacy =
@@ -149,22 +122,11 @@ pub(in crate::handlers) async fn set(
         properties,
         address,
     });
-    change(&ctx, options, action, step, |_| {
-        show_node(&ctx, &name, StatusCode::OK)
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    show_node(&ctx, &name, StatusCode::OK).await
 }
 
-/// Delete an empty node. With `force`, an offline node is deleted together with its empty pools and its
-/// pending cleanup of deleted volumes.
-#[utoipa::path(delete, path = "/api/v1/nodes/{node}", operation_id = "nodes_delete", tag = "nodes", params(("node" = String, Path), MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
-) -> HandlerResult {
+pub(super) async fn delete(Change(ctx, name, options, expect): Change) -> HandlerResult {
     let step = format!("delete node {name}");
     // Force applies only to offline nodes. An online node can finish its cleanup and report the result.
     let force = options.force && !ctx.read_view().await?.end().online(&name);
@@ -177,22 +139,14 @@ pub(in crate::handlers) async fn delete(
             force,
         }),
         step,
-        |_| async {
-            ctx.cluster().sessions.close(&name);
-            ctx.cluster().observed.forget(&name);
-            Ok(no_content())
-        },
     )
-    .await
+    .await?;
+    ctx.cluster().sessions.close(&name);
+    ctx.cluster().observed.forget(&name);
+    Ok(no_content())
 }
 
-/// List the block devices of the online nodes.
-#[utoipa::path(get, path = "/api/v1/disks", operation_id = "nodes_disks", tag = "nodes", params(ListParams),
-    responses((status = 200, body = Page<Disk>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn disks(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn disks(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     if let Some(node) = &list.node
         && node::node(view.rows(), node).await?.is_none()

@@ -1,35 +1,23 @@
 //! Handler for giving a thin pool more space.
 
-use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::maintenance::PoolExtension;
-use stor_api::objects::{Pool, PoolSpec};
-use stor_api::problem::Problem;
+use stor_api::objects::PoolSpec;
 use stor_api::size;
 use stor_catalogue::Action;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::pool::{self, ExtendPool, ExtensionSpec};
-use stor_cluster::cluster::Context;
 use stor_decisions::observed::Observations;
 use stor_proto::satellite::PoolStatus;
 
-use crate::extract::{Body, MutationOptions, Params, PathParams};
+use crate::extract::{Body, Change};
 use crate::handlers::pool::pool_disks;
 use crate::handlers::pool::pools::show_pool;
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change};
 
-/// Extend an LVM thin pool with new disks, or with the new space of disks that have grown.
-///
-/// The metadata grows with the data. A pool cannot shrink again. The request also works while the pool is full.
-#[utoipa::path(post, path = "/api/v1/pools/{pool}/nodes/{node}/extend", operation_id = "pools_extend", tag = "pools",
-    params(("pool" = String, Path), ("node" = String, Path), MutationOptions), request_body = PoolExtension,
-    responses((status = 202, body = Pool, description = "The extension has ended when the pool's `extension` is no longer running"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn extend(
-    Extension(ctx): Extension<Context>,
-    PathParams((name, node)): PathParams<(String, String)>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn extend(
+    Change(ctx, (name, node), options, _): Change<(String, String)>,
     Body(request): Body<PoolExtension>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
@@ -79,10 +67,8 @@ pub(in crate::handlers) async fn extend(
         node: node.clone(),
         spec,
     });
-    change(&ctx, options, action, step, |_| {
-        show_pool(&ctx, &name, &node, StatusCode::ACCEPTED)
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    show_pool(&ctx, &name, &node, StatusCode::ACCEPTED).await
 }
 
 /// Returns the report of a pool that its node can extend now.

@@ -1,33 +1,20 @@
 //! Handler for replacing the storage of a failed pool.
 
-use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::maintenance::PoolReplacement;
-use stor_api::objects::{Pool, PoolSpec};
-use stor_api::problem::Problem;
+use stor_api::objects::PoolSpec;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::pool::{self, PoolKind, StoredPoolSpec};
-use stor_cluster::cluster::Context;
 use stor_cluster::operations::pools::pool_replace::{self, require_failed};
 
-use crate::extract::{Body, MutationOptions, Params, PathParams};
+use crate::extract::{Body, Change};
 use crate::handlers::pool::pool_backing::{self, Disks};
 use crate::handlers::pool::pools::show_pool;
 use crate::problem::Failure;
-use crate::response::{HandlerResult, finish};
+use crate::response::{HandlerResult, applied};
 
-/// Replace the storage of a failed pool and rebuild its replicas immediately.
-///
-/// The pool keeps its name, tags and limit. The old storage is abandoned and not modified. Unless `force` is
-/// set, the request is rejected if the pool holds the last good replica of a volume or snapshot.
-#[utoipa::path(post, path = "/api/v1/pools/{pool}/nodes/{node}/replace", operation_id = "pools_replace", tag = "pools",
-    params(("pool" = String, Path), ("node" = String, Path), MutationOptions), request_body = PoolReplacement,
-    responses((status = 202, body = Pool, description = "The replacement has finished when the pool is ready and its volumes are healthy"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn replace(
-    Extension(ctx): Extension<Context>,
-    PathParams((name, node)): PathParams<(String, String)>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn replace(
+    Change(ctx, (name, node), options, _): Change<(String, String)>,
     Body(storage): Body<PoolReplacement>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
@@ -44,8 +31,8 @@ pub(in crate::handlers) async fn replace(
         ..row.spec.clone()
     };
     let step = pool_backing::step(&pool_spec);
-    let done = pool_replace::replace(&ctx, &row, (&pool_spec, &step), options.into()).await?;
-    finish(done, |_| show_pool(&ctx, &name, &node, StatusCode::ACCEPTED)).await
+    applied(pool_replace::replace(&ctx, &row, (&pool_spec, &step), options).await?)?;
+    show_pool(&ctx, &name, &node, StatusCode::ACCEPTED).await
 }
 
 /// Builds the spec of the pool with its new storage. A file pool keeps its directory by default.

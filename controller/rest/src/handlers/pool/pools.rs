@@ -1,10 +1,8 @@
 //! Handlers for pools. The API has one object for each pool on each node.
 
-use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{ExtensionStatus, Page, Pool, PoolChange, PoolSpec};
-use stor_api::problem::Problem;
+use stor_api::objects::{ExtensionStatus, Pool, PoolChange, PoolSpec};
 use stor_catalogue::Action;
 use stor_catalogue::node::{self, Node};
 use stor_catalogue::outcome::Kind;
@@ -14,7 +12,7 @@ use stor_cluster::operations::expendable::empty_pool;
 use stor_cluster::operations::io;
 use stor_decisions::status;
 
-use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::extract::{Body, Change, List, Mutation, Named};
 use crate::handlers::access::tenants::require_tenant;
 use crate::handlers::pool::pool_backing;
 use crate::problem::Failure;
@@ -25,13 +23,7 @@ const DEFAULT_OVERPROVISION_MILLI: u64 = 20_000;
 /// Highest accepted over-provisioning limit. A higher value would be no limit in practice.
 const MAX_OVERPROVISION: f64 = 1_000.0;
 
-/// List pools, sorted by name and node.
-#[utoipa::path(get, path = "/api/v1/pools", operation_id = "pools_list", tag = "pools", params(ListParams),
-    responses((status = 200, body = Page<Pool>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let mut rows = pool::pools(view.rows()).await?;
     let allowed = allowed_pools(&mut view).await?;
@@ -94,15 +86,7 @@ fn key(pool: &Pool) -> String {
     format!("{} {}", pool.name, pool.node)
 }
 
-/// Get a pool on one node.
-#[utoipa::path(get, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_get", tag = "pools",
-    params(("pool" = String, Path), ("node" = String, Path)),
-    responses((status = 200, body = Pool), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    PathParams((name, node)): PathParams<(String, String)>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Named(ctx, (name, node)): Named<(String, String)>) -> HandlerResult {
     show_pool(&ctx, &name, &node, StatusCode::OK).await
 }
 
@@ -126,15 +110,7 @@ pub(in crate::handlers) async fn show_pool(
     ))
 }
 
-/// Create a pool on a node.
-#[utoipa::path(post, path = "/api/v1/pools", operation_id = "pools_create", tag = "pools", params(MutationOptions), request_body = PoolSpec,
-    responses((status = 201, body = Pool), (status = 200, body = Pool, description = "The pool already exists"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
-    Body(spec): Body<PoolSpec>,
-) -> HandlerResult {
+pub(super) async fn create(Mutation(ctx, options): Mutation, Body(spec): Body<PoolSpec>) -> HandlerResult {
     name::check(name::Kind::Pool, &spec.name).map_err(Failure::invalid)?;
     name::check_tags(&spec.tags).map_err(Failure::invalid)?;
     let backing = pool_backing::resolve(&ctx, &spec, pool_backing::Disks::AsRecorded).await?;
@@ -154,10 +130,8 @@ pub(in crate::handlers) async fn create(
     };
     let (name, node) = (pool_spec.name.clone(), pool_spec.node.clone());
     let step = pool_backing::step(&pool_spec);
-    change(&ctx, options, Action::CreatePool(pool_spec), step, |outcome| {
-        show_pool(&ctx, &name, &node, created(&outcome))
-    })
-    .await
+    let outcome = change(&ctx, options, Action::CreatePool(pool_spec), step).await?;
+    show_pool(&ctx, &name, &node, created(&outcome)).await
 }
 
 fn sorted(mut tags: Vec<String>) -> Vec<String> {
@@ -180,15 +154,8 @@ fn thousandths(limit: f64) -> Result<u64, Failure> {
     Ok((limit * 1000.0).round() as u64)
 }
 
-/// Change the tags or the over-provisioning limit of a pool on a node.
-#[utoipa::path(patch, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_set", tag = "pools",
-    params(("pool" = String, Path), ("node" = String, Path), MutationOptions), request_body = PoolChange,
-    responses((status = 200, body = Pool), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn set(
-    Extension(ctx): Extension<Context>,
-    PathParams((name, node)): PathParams<(String, String)>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
+pub(super) async fn set(
+    Change(ctx, (name, node), options, expect): Change<(String, String)>,
     Body(update): Body<PoolChange>,
 ) -> HandlerResult {
     if let Some(tags) = &update.tags {
@@ -206,44 +173,25 @@ pub(in crate::handlers) async fn set(
         options,
         action,
         format!("change pool {name} on node {node}"),
-        |_| show_pool(&ctx, &name, &node, StatusCode::OK),
     )
-    .await
+    .await?;
+    show_pool(&ctx, &name, &node, StatusCode::OK).await
 }
 
-/// Reset the checksum errors of a pool on a node. This clears their health check.
-#[utoipa::path(delete, path = "/api/v1/pools/{pool}/nodes/{node}/errors", operation_id = "pools_clear_errors", tag = "pools",
-    params(("pool" = String, Path), ("node" = String, Path), MutationOptions),
-    responses((status = 200, body = Pool), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn clear_errors(
-    Extension(ctx): Extension<Context>,
-    PathParams((name, node)): PathParams<(String, String)>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn clear_errors(
+    Change(ctx, (name, node), options, _): Change<(String, String)>,
 ) -> HandlerResult {
     let action = Action::ClearPoolErrors(ClearPoolErrors {
         name: name.clone(),
         node: node.clone(),
     });
     let step = format!("clear the checksum errors of pool {name} on node {node}");
-    change(&ctx, options, action, step, |_| {
-        show_pool(&ctx, &name, &node, StatusCode::OK)
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    show_pool(&ctx, &name, &node, StatusCode::OK).await
 }
 
-/// Delete an empty pool from a node.
-///
-/// A pool's directory is kept; a thin pool that Stor created is removed. With `force`, the pool is deleted
-/// even if it has pending cleanup of deleted volumes, orphans, or foreign logical volumes on its disks. That
-/// data then stays on the node, and so does the thin pool.
-#[utoipa::path(delete, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_delete", tag = "pools",
-    params(("pool" = String, Path), ("node" = String, Path), MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
-    PathParams((name, node)): PathParams<(String, String)>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
+pub(super) async fn delete(
+    Change(ctx, (name, node), options, expect): Change<(String, String)>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let row = pool::pool(view.rows(), &name, &node).await?;
@@ -293,5 +241,6 @@ pub(in crate::handlers) async fn delete(
     if !options.dry_run {
         empty_pool(&ctx, (&node, &name), &action).await?;
     }
-    change(&ctx, options, action, step, |_| async { Ok(no_content()) }).await
+    change(&ctx, options, action, step).await?;
+    Ok(no_content())
 }

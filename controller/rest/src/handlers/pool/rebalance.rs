@@ -1,20 +1,19 @@
 //! Handlers for planning, starting and cancelling a rebalance.
 
+use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use axum::{Extension, Json};
 use stor_api::maintenance::{Rebalance, RebalanceSpec, ReplicaMove};
-use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::{Action, cluster};
 use stor_cluster::cluster::{Context, ReadView};
-use stor_cluster::operations::{Done, Draft, submit};
+use stor_cluster::operations::{Draft, submit};
 use stor_cluster::reconcile;
 use stor_decisions::placement::rebalance::{Move, Plan};
 
-use crate::extract::{Body, MutationOptions, NoParams, Params};
+use crate::extract::{Body, Mutation, Plain};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, dry_run};
+use crate::response::{HandlerResult, applied, change};
 
 /// Default number of concurrent replica moves.
 const DEFAULT_MAX_MOVES: u32 = 4;
@@ -23,28 +22,14 @@ const MAX_MOVES: u32 = 16;
 /// Maximum number of moves listed in a plan.
 const MAX_LISTED_MOVES: usize = 1000;
 
-/// Get the moves that would balance the pools, and whether a rebalance is running.
-#[utoipa::path(get, path = "/api/v1/rebalance", operation_id = "rebalance_get", tag = "pools",
-    responses((status = 200, body = Rebalance), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Plain(ctx): Plain) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let plan = reconcile::show_rebalance(ctx.cluster(), &mut view, MAX_LISTED_MOVES).await?;
     Ok(Json(describe(&mut view, plan).await?).into_response())
 }
 
-/// Start a rebalance, which evens out pool usage by moving a few replicas at a time. The number of in-sync
-/// replicas never decreases.
-#[utoipa::path(post, path = "/api/v1/rebalance", operation_id = "rebalance_start", tag = "pools",
-    params(MutationOptions), request_body = RebalanceSpec,
-    responses((status = 202, body = Rebalance, description = "The rebalance has finished when it is no longer running"),
-        (status = 200, body = Rebalance, description = "The pools are already balanced"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn start(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn start(
+    Mutation(ctx, options): Mutation,
     Body(spec): Body<RebalanceSpec>,
 ) -> HandlerResult {
     let max_moves = spec.max_moves.unwrap_or(DEFAULT_MAX_MOVES);
@@ -64,9 +49,7 @@ pub(in crate::handlers) async fn start(
     } else {
         Draft::new(action, steps).continuing()
     };
-    if let Done::Planned(plan) = submit(&ctx, options.into(), draft).await? {
-        return Ok(dry_run(&plan));
-    }
+    applied(submit(&ctx, options, draft).await?)?;
     if is_balanced {
         return Ok(Json(state).into_response());
     }
@@ -77,22 +60,10 @@ pub(in crate::handlers) async fn start(
     Ok((StatusCode::ACCEPTED, Json(started)).into_response())
 }
 
-/// Stop the rebalance. Moves that have started are completed.
-#[utoipa::path(delete, path = "/api/v1/rebalance", operation_id = "rebalance_cancel", tag = "pools", params(MutationOptions),
-    responses((status = 200, body = Rebalance), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn cancel(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn cancel(Mutation(ctx, options): Mutation) -> HandlerResult {
     let action = Action::EndRebalance { finished: false };
-    change(
-        &ctx,
-        options,
-        action,
-        "stop the rebalance".to_owned(),
-        async |_| Ok(Json(state(&ctx).await?).into_response()),
-    )
-    .await
+    change(&ctx, options, action, "stop the rebalance".to_owned()).await?;
+    Ok(Json(state(&ctx).await?).into_response())
 }
 
 async fn state(ctx: &Context) -> Result<Rebalance, Failure> {

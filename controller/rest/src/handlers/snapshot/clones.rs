@@ -1,15 +1,10 @@
 //! Handler for cloning a volume.
 
 use axum::http::StatusCode;
-use axum::response::IntoResponse;
-use axum::{Extension, Json};
 use stor_api::name;
-use stor_api::objects::{RestoreSpec, Snapshot};
-use stor_api::problem::Problem;
+use stor_api::objects::RestoreSpec;
 use stor_catalogue::mirror;
 use stor_catalogue::snapshot::{CloneSpec, CloneVolume, NewSnapshot};
-use stor_cluster::cluster::Context;
-use stor_cluster::operations::Done;
 use stor_cluster::operations::lookup::{class_of, require_unlocked, require_volume};
 use stor_cluster::operations::snapshots::restore::{clone, restore, volume_spec};
 use stor_cluster::operations::volumes::ceiling::check_class;
@@ -17,24 +12,13 @@ use stor_cluster::operations::volumes::volume_create::first_properties;
 use stor_replication::ids::{Lineage, SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use crate::extract::{Body, MutationOptions, Params, PathParams};
+use crate::extract::{Body, Change};
 use crate::handlers::snapshot::snapshots::show_snapshot;
 use crate::problem::Failure;
-use crate::response::{HandlerResult, finish, no_content};
+use crate::response::{HandlerResult, applied, no_content};
 
-/// Clone a volume from its current contents.
-///
-/// The clone uses a temporary snapshot, which is deleted when the new volume is ready. Until then, the
-/// snapshot shows the progress. After a failure, it shows the error for one minute. A standby is cloned from
-/// its last complete snapshot.
-#[utoipa::path(post, path = "/api/v1/volumes/{volume}/clone", operation_id = "volumes_clone", tag = "volumes",
-    params(("volume" = String, Path), MutationOptions), request_body = RestoreSpec,
-    responses((status = 202, body = Snapshot, description = "The clone has finished when the new volume leaves the state creating"),
-        (status = 204, description = "The clone already exists"), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
-    PathParams(volume): PathParams<String>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn create(
+    Change(ctx, volume, options, _): Change,
     Body(spec): Body<RestoreSpec>,
 ) -> HandlerResult {
     let properties = first_properties(&spec.properties)?;
@@ -62,14 +46,9 @@ pub(in crate::handlers) async fn create(
                 )
                 .remedy("wait until `storctl mirror list` shows the state standby")
             })?;
-        return Ok(
-            match restore(&ctx, &volume, &point.name, spec, options.into()).await? {
-                Done::Planned(plan) => Json(plan).into_response(),
-                Done::Applied(_) => show_snapshot(&ctx, &volume, &point.name, StatusCode::ACCEPTED)
-                    .await
-                    .unwrap_or_else(|_| no_content()),
-            },
-        );
+        applied(restore(&ctx, &volume, &point.name, spec, options).await?)?;
+        let response = show_snapshot(&ctx, &volume, &point.name, StatusCode::ACCEPTED).await;
+        return Ok(response.unwrap_or_else(|_| no_content()));
     }
     let wish = volume_spec(&spec, row.row.size, None)?;
     class_of(&mut view, &wish).await?;
@@ -98,10 +77,8 @@ pub(in crate::handlers) async fn create(
             properties,
         },
     };
-    finish(clone(&ctx, command, options.into()).await?, async |_| {
-        // The clone may already have finished, and its snapshot may be deleted.
-        let response = show_snapshot(&ctx, &volume, &snapshot_name, StatusCode::ACCEPTED).await;
-        Ok(response.unwrap_or_else(|_| no_content()))
-    })
-    .await
+    applied(clone(&ctx, command, options).await?)?;
+    // The clone may already have finished, and its snapshot may be deleted.
+    let response = show_snapshot(&ctx, &volume, &snapshot_name, StatusCode::ACCEPTED).await;
+    Ok(response.unwrap_or_else(|_| no_content()))
 }

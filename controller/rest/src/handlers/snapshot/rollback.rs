@@ -2,48 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::Volume;
-use stor_api::problem::Problem;
 use stor_api::size;
 use stor_catalogue::snapshot::{RollBack, Snapshot, SnapshotReplica, UndoRollBack};
 use stor_catalogue::volume;
 use stor_catalogue::{Action, pool};
-use stor_cluster::cluster::{Context, ReadView};
+use stor_cluster::cluster::ReadView;
 use stor_cluster::operations::lookup::{require_snapshot, require_unlocked, require_volume};
 use stor_cluster::operations::snapshots::rollback::{
     adds_damage, draft, keep_seconds, reinstate, usable_sources,
 };
 use stor_replication::ids::ReplicaId;
 
-use crate::extract::{MutationOptions, Params, PathParams};
+use crate::extract::Change;
 use crate::handlers::volume::volumes::show_volume;
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, finish};
+use crate::response::{HandlerResult, applied, change};
 
-/// Roll a detached volume back to a snapshot. Its snapshots are kept, and the trash keeps its current data.
-///
-/// In place of a snapshot, the request can name one of the contents that the volume lists as `overwritten`.
-#[utoipa::path(post, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback",
-    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
-    responses((status = 202, body = Volume, description = "The rollback has finished when the volume leaves the state creating"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn begin(
-    Extension(ctx): Extension<Context>,
-    PathParams((volume, name)): PathParams<(String, String)>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn begin(
+    Change(ctx, (volume, name), options, _): Change<(String, String)>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let row = require_volume(&mut view, &volume).await?;
-    let respond = async |_| show_volume(&ctx, &volume, StatusCode::ACCEPTED).await;
     if let Some(content) = row.overwritten.iter().find(|one| one.name == name) {
         drop(view);
-        return finish(
-            reinstate(&ctx, &row, content.since, options.into()).await?,
-            respond,
-        )
-        .await;
+        applied(reinstate(&ctx, &row, content.since, options).await?)?;
+        return show_volume(&ctx, &volume, StatusCode::ACCEPTED).await;
     }
     let snapshot = require_snapshot(&mut view, &volume, &name).await?;
     require_unlocked(&row, &view)?;
@@ -64,19 +48,11 @@ pub(in crate::handlers) async fn begin(
     });
     drop(view);
     let step = format!("roll volume {volume} back to snapshot {volume}@{name}");
-    change(&ctx, options, action, step, respond).await
+    change(&ctx, options, action, step).await?;
+    show_volume(&ctx, &volume, StatusCode::ACCEPTED).await
 }
 
-/// Cancel a rollback in progress and return the volume to its previous state. A finished rollback is undone
-/// by a rollback to the overwritten content.
-#[utoipa::path(delete, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback_undo",
-    tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
-    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn undo(
-    Extension(ctx): Extension<Context>,
-    PathParams((volume, name)): PathParams<(String, String)>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn undo(Change(ctx, (volume, name), options, _): Change<(String, String)>) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let row = require_volume(&mut view, &volume).await?;
     require_snapshot(&mut view, &volume, &name).await?;
@@ -86,10 +62,8 @@ pub(in crate::handlers) async fn undo(
         expect: row.row.view.epoch,
     });
     let step = format!("cancel the rollback of volume {volume} and restore its previous state");
-    change(&ctx, options, action, step, async |_| {
-        show_volume(&ctx, &volume, StatusCode::OK).await
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    show_volume(&ctx, &volume, StatusCode::OK).await
 }
 
 /// Checks the free space for a rollback. The current data is kept until the new replicas are ready, so a pool

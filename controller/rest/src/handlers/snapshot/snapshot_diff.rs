@@ -5,7 +5,6 @@ use axum::Extension;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use stor_api::objects::{SnapshotBlocks, SnapshotPart};
-use stor_api::problem::Problem;
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::lookup::require_snapshot;
@@ -33,14 +32,7 @@ pub(in crate::handlers) struct BlockParams {
     from: u64,
 }
 
-/// List the extents of a snapshot that contain data, or that differ from an earlier snapshot.
-///
-/// A node that holds the snapshots scans them for a few seconds per request. Repeat the request with `from`
-/// until `next` is absent.
-#[utoipa::path(get, path = "/api/v1/snapshots/{volume}/{name}/blocks", operation_id = "snapshots_blocks", tag = "snapshots",
-    params(("volume" = String, Path), ("name" = String, Path), BlockParams),
-    responses((status = 200, body = SnapshotBlocks), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn blocks(
+pub(super) async fn blocks(
     Extension(ctx): Extension<Context>,
     PathParams((volume, name)): PathParams<(String, String)>,
     Params(params): Params<BlockParams>,

@@ -2,13 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::Extension;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::name;
 use stor_api::objects::{Page, Snapshot, SnapshotsSpec};
-use stor_api::problem::Problem;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{
     self, CreateSnapshots, DeleteSnapshot, MAX_GROUP_SIZE, NewSnapshot, SnapshotFilter,
@@ -16,14 +14,14 @@ use stor_catalogue::snapshot::{
 use stor_catalogue::{Action, volume};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::lookup::{require_snapshot, require_unlocked, require_volume};
-use stor_cluster::operations::{Done, Draft, submit};
+use stor_cluster::operations::{Draft, submit};
 use stor_decisions::status;
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
-use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::extract::{Body, Change, List, Mutation, Named};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, dry_run, no_content, object, page};
+use crate::response::{HandlerResult, applied, change, created, no_content, object, page};
 
 async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<Snapshot>, Failure> {
     let ids: BTreeSet<String> = rows.iter().map(|row| row.volume.to_string()).collect();
@@ -36,14 +34,7 @@ async fn to_api(view: &mut ReadView, rows: &[snapshot::Snapshot]) -> Result<Vec<
         .collect())
 }
 
-/// List snapshots, sorted by volume and then in request order. With `volume`, lists only that volume's
-/// snapshots.
-#[utoipa::path(get, path = "/api/v1/snapshots", operation_id = "snapshots_list", tag = "snapshots", params(ListParams),
-    responses((status = 200, body = Page<Snapshot>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let which = SnapshotFilter::Page {
         after: &list.after,
@@ -62,15 +53,7 @@ pub(in crate::handlers) async fn list(
     }))
 }
 
-/// Get a snapshot with its replicas.
-#[utoipa::path(get, path = "/api/v1/snapshots/{volume}/{name}", operation_id = "snapshots_get", tag = "snapshots",
-    params(("volume" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Snapshot), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    PathParams((volume, name)): PathParams<(String, String)>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Named(ctx, (volume, name)): Named<(String, String)>) -> HandlerResult {
     show_snapshot(&ctx, &volume, &name, StatusCode::OK).await
 }
 
@@ -89,18 +72,8 @@ pub(in crate::handlers) async fn show_snapshot(
     Ok(object(status, row.revision, one))
 }
 
-/// Start creating snapshots.
-///
-/// All snapshots of one request capture the same instant: writes to all their volumes are paused together,
-/// for at most 5 s.
-#[utoipa::path(post, path = "/api/v1/snapshots", operation_id = "snapshots_create", tag = "snapshots", params(MutationOptions),
-    request_body = SnapshotsSpec,
-    responses((status = 201, body = Page<Snapshot>, description = "Poll the snapshots until they are ready or failed"),
-        (status = 200, body = Page<Snapshot>, description = "The snapshots already exist"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn create(
+    Mutation(ctx, options): Mutation,
     Body(spec): Body<SnapshotsSpec>,
 ) -> HandlerResult {
     check(&spec)?;
@@ -129,17 +102,14 @@ pub(in crate::handlers) async fn create(
         .snapshots
         .iter()
         .map(|one| format!("create snapshot {}@{}{freeze}", one.volume, one.name));
-    let outcome = match submit(&ctx, options.into(), Draft::new(action, steps.collect())).await? {
-        Done::Planned(plan) => return Ok(dry_run(&plan)),
-        Done::Applied(outcome) => outcome,
-    };
+    let outcome = applied(submit(&ctx, options, Draft::new(action, steps.collect())).await?)?;
     let mut view = ctx.read_view().await?;
     let mut rows = Vec::new();
     for one in &spec.snapshots {
         rows.push(require_snapshot(&mut view, &one.volume, &one.name).await?);
     }
     let items = to_api(&mut view, &rows).await?;
-    Ok((created(&outcome), Json(Page { items, next: None })).into_response())
+    Ok((created(&outcome), Json(Page::of(items))).into_response())
 }
 
 fn check(spec: &SnapshotsSpec) -> Result<(), Failure> {
@@ -162,16 +132,8 @@ fn check(spec: &SnapshotsSpec) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Delete a snapshot. Volumes that were created from it are not affected.
-#[utoipa::path(delete, path = "/api/v1/snapshots/{volume}/{name}", operation_id = "snapshots_delete", tag = "snapshots",
-    params(("volume" = String, Path), ("name" = String, Path), MutationOptions),
-    responses((status = 202, body = Snapshot, description = "The deletion has finished when the snapshot is no longer found"),
-        (status = 204, description = "Deleted"), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
-    PathParams((volume, name)): PathParams<(String, String)>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
+pub(super) async fn delete(
+    Change(ctx, (volume, name), options, expect): Change<(String, String)>,
 ) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let row = require_snapshot(&mut view, &volume, &name).await?;
@@ -181,10 +143,8 @@ pub(in crate::handlers) async fn delete(
         expect,
     });
     let step = format!("delete snapshot {volume}@{name}");
-    change(&ctx, options, action, step, async |_| {
-        // The snapshot may already be deleted.
-        let response = show_snapshot(&ctx, &volume, &name, StatusCode::ACCEPTED).await;
-        Ok(response.unwrap_or_else(|_| no_content()))
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    // The snapshot may already be deleted.
+    let response = show_snapshot(&ctx, &volume, &name, StatusCode::ACCEPTED).await;
+    Ok(response.unwrap_or_else(|_| no_content()))
 }

@@ -1,10 +1,8 @@
 //! Handlers for volume classes.
 
-use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Checksums, Class, ClassChange, ClassSpec, Limits, Locality, Page};
-use stor_api::problem::Problem;
+use stor_api::objects::{Checksums, Class, ClassChange, ClassSpec, Limits, Locality};
 use stor_catalogue::ceiling::SetCeiling;
 use stor_catalogue::class::{self, ChangeClass, DeleteClass, StoredClassSpec};
 use stor_catalogue::outcome::{Kind, Object};
@@ -17,17 +15,11 @@ use stor_cluster::operations::{Draft, OperationError, run, volumes::class_timeou
 use stor_decisions::status;
 use stor_input::duration::MAX_KEEP_DELETED;
 
-use crate::extract::{Body, IfMatch, ListParams, MutationOptions, NoParams, Params, PathParams};
+use crate::extract::{Body, Change, List, Mutation, Named};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, finish, no_content, object, page};
+use crate::response::{HandlerResult, applied, change, created, no_content, object, page};
 
-/// List classes, sorted by name.
-#[utoipa::path(get, path = "/api/v1/classes", operation_id = "classes_list", tag = "classes", params(ListParams),
-    responses((status = 200, body = Page<Class>), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn list(
-    Extension(ctx): Extension<Context>,
-    Params(list): Params<ListParams>,
-) -> HandlerResult {
+pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
     let mut rows = class::classes_page(view.rows(), &list.after, list.limit() + 1).await?;
     if let Some(tenant) = ctx.tenant() {
@@ -40,14 +32,7 @@ pub(in crate::handlers) async fn list(
     ))
 }
 
-/// Get a class.
-#[utoipa::path(get, path = "/api/v1/classes/{class}", operation_id = "classes_get", tag = "classes", params(("class" = String, Path)),
-    responses((status = 200, body = Class), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn get(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    _: Params<NoParams>,
-) -> HandlerResult {
+pub(super) async fn get(Named(ctx, name): Named) -> HandlerResult {
     show_class(&ctx, &name, StatusCode::OK).await
 }
 
@@ -62,13 +47,8 @@ async fn show_class(ctx: &Context, name: &str, status: StatusCode) -> HandlerRes
     Ok(object(status, row.revision, &status::class(&row)))
 }
 
-/// Create a class.
-#[utoipa::path(post, path = "/api/v1/classes", operation_id = "classes_create", tag = "classes", params(MutationOptions), request_body = ClassSpec,
-    responses((status = 201, body = Class), (status = 200, body = Class, description = "The class already exists"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn create(
-    Extension(ctx): Extension<Context>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn create(
+    Mutation(ctx, options): Mutation,
     Body(mut spec): Body<ClassSpec>,
 ) -> HandlerResult {
     let name = spec.name.clone();
@@ -80,10 +60,8 @@ pub(in crate::handlers) async fn create(
     let spec = validate(&mut view, spec).await?;
     drop(view);
     let action = Action::CreateClass(spec);
-    change(&ctx, options, action, format!("create class {name}"), |outcome| {
-        show_class(&ctx, &name, created(&outcome))
-    })
-    .await
+    let outcome = change(&ctx, options, action, format!("create class {name}")).await?;
+    show_class(&ctx, &name, created(&outcome)).await
 }
 
 async fn validate(view: &mut ReadView, spec: ClassSpec) -> Result<StoredClassSpec, OperationError> {
@@ -127,22 +105,12 @@ async fn validate(view: &mut ReadView, spec: ClassSpec) -> Result<StoredClassSpe
     Ok(stored)
 }
 
-/// Change a class.
-///
-/// Existing volumes keep their replica count and placement rules until the class is applied to them again. The
-/// scrub interval, the timeouts and the locality apply to them immediately, and the transport when they are next
-/// attached.
-#[utoipa::path(patch, path = "/api/v1/classes/{class}", operation_id = "classes_set", tag = "classes", params(("class" = String, Path), MutationOptions),
-    request_body = ClassChange, responses((status = 200, body = Class), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn set(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
+pub(super) async fn set(
+    Change(ctx, name, options, expect): Change,
     Body(update): Body<ClassChange>,
 ) -> HandlerResult {
     let (name, update) = (&name, &update);
-    let running = run(&ctx, options.into(), |attempt| {
+    let running = run(&ctx, options, |attempt| {
         Box::pin(async move {
             let row = class::class(attempt.view().await?.rows(), name).await?;
             let row = row.ok_or_else(|| OperationError::NotFound(Object::new(Kind::Class, name)))?;
@@ -163,18 +131,12 @@ pub(in crate::handlers) async fn set(
             })
         })
     });
-    finish(running.await?, |_| show_class(&ctx, name, StatusCode::OK)).await
+    applied(running.await?)?;
+    show_class(&ctx, name, StatusCode::OK).await
 }
 
-/// Replace the I/O ceiling for each volume of a class. It applies to attached volumes immediately.
-#[utoipa::path(post, path = "/api/v1/classes/{class}/ceiling", operation_id = "classes_set_ceiling", tag = "classes",
-    params(("class" = String, Path), MutationOptions), request_body = Limits,
-    responses((status = 200, body = Class), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn set_ceiling(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
+pub(super) async fn set_ceiling(
+    Change(ctx, name, options, expect): Change,
     Body(ceiling): Body<Limits>,
 ) -> HandlerResult {
     let action = Action::SetClassCeiling(SetCeiling {
@@ -183,28 +145,18 @@ pub(in crate::handlers) async fn set_ceiling(
         ceiling: ceiling.into(),
     });
     let step = format!("change the I/O ceiling of class {name}");
-    change(&ctx, options, action, step, |_| {
-        show_class(&ctx, &name, StatusCode::OK)
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    show_class(&ctx, &name, StatusCode::OK).await
 }
 
-/// Delete a class. Its volumes keep their placement, and return to the default timeouts.
-#[utoipa::path(delete, path = "/api/v1/classes/{class}", operation_id = "classes_delete", tag = "classes", params(("class" = String, Path), MutationOptions),
-    responses((status = 204), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn delete(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-    IfMatch(expect): IfMatch,
-) -> HandlerResult {
+pub(super) async fn delete(Change(ctx, name, options, expect): Change) -> HandlerResult {
     let step = format!("delete class {name}");
     change(
         &ctx,
         options,
         Action::DeleteClass(DeleteClass { name, expect }),
         step,
-        |_| async { Ok(no_content()) },
     )
-    .await
+    .await?;
+    Ok(no_content())
 }

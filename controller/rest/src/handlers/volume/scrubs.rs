@@ -1,15 +1,14 @@
 //! Handlers for starting, cancelling and acknowledging scrubs.
 
-use axum::Extension;
 use axum::http::StatusCode;
-use stor_api::objects::{ScrubSpec, Volume};
-use stor_api::problem::Problem;
+use stor_api::objects::ScrubSpec;
 use stor_catalogue::Action;
 use stor_catalogue::scrub::{EndScrub, StartScrub};
 use stor_cluster::cluster::Context;
+use stor_cluster::operations::Options;
 use stor_cluster::operations::lookup::{require_unlocked, require_volume};
 
-use crate::extract::{Body, MutationOptions, Params, PathParams};
+use crate::extract::{Body, Change};
 use crate::handlers::volume::volumes::show_volume;
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change};
@@ -18,32 +17,15 @@ use crate::response::{HandlerResult, change};
 /// effect.
 const ALLOWED_RATES: std::ops::RangeInclusive<u64> = (64 << 10)..=(64 << 30);
 
-/// Start a scrub, which compares all replicas of a volume. A scrub in progress continues with the new
-/// options.
-#[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub", operation_id = "volumes_scrub", tag = "volumes",
-    params(("volume" = String, Path), MutationOptions), request_body = ScrubSpec,
-    responses((status = 202, body = Volume, description = "Poll the volume until its scrub is no longer running"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn start(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn start(
+    Change(ctx, name, options, _): Change,
     Body(spec): Body<ScrubSpec>,
 ) -> HandlerResult {
     begin(ctx, name, options, spec, false).await
 }
 
-/// Start a scrub that accepts the content of sectors that are damaged on every replica.
-///
-/// Reads of these sectors then succeed, and return wrong data. `prefer` selects the replica whose content is kept.
-#[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub/accept", operation_id = "volumes_scrub_accept", tag = "volumes",
-    params(("volume" = String, Path), MutationOptions), request_body = ScrubSpec,
-    responses((status = 202, body = Volume, description = "Poll the volume until its scrub is no longer running"),
-        (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn accept(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
+pub(super) async fn accept(
+    Change(ctx, name, options, _): Change,
     Body(spec): Body<ScrubSpec>,
 ) -> HandlerResult {
     if spec.check_only {
@@ -55,7 +37,7 @@ pub(in crate::handlers) async fn accept(
 async fn begin(
     ctx: Context,
     name: String,
-    options: MutationOptions,
+    options: Options,
     spec: ScrubSpec,
     accepts: bool,
 ) -> HandlerResult {
@@ -93,46 +75,24 @@ async fn begin(
     } else {
         (Action::StartScrub(scrub), step)
     };
-    change(&ctx, options, action, step, async |_| {
-        show_volume(&ctx, &name, StatusCode::ACCEPTED).await
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    show_volume(&ctx, &name, StatusCode::ACCEPTED).await
 }
 
-/// Cancel the scrub in progress. Repairs that it has already made are kept.
-#[utoipa::path(delete, path = "/api/v1/volumes/{volume}/scrub", operation_id = "volumes_scrub_cancel", tag = "volumes",
-    params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn cancel(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn cancel(Change(ctx, name, options, _): Change) -> HandlerResult {
     let action = Action::EndScrub(EndScrub {
         volume: name.clone(),
         run: None,
         overdue: false,
     });
     let step = format!("cancel the scrub of volume {name}");
-    change(&ctx, options, action, step, async |_| {
-        show_volume(&ctx, &name, StatusCode::OK).await
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    show_volume(&ctx, &name, StatusCode::OK).await
 }
 
-/// Acknowledge the scrub findings of a volume. This clears their health check.
-#[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub/acknowledge", operation_id = "volumes_scrub_acknowledge",
-    tag = "volumes", params(("volume" = String, Path), MutationOptions),
-    responses((status = 200, body = Volume), (status = "default", body = Problem)))]
-pub(in crate::handlers) async fn acknowledge(
-    Extension(ctx): Extension<Context>,
-    PathParams(name): PathParams<String>,
-    Params(options): Params<MutationOptions>,
-) -> HandlerResult {
+pub(super) async fn acknowledge(Change(ctx, name, options, _): Change) -> HandlerResult {
     let action = Action::AcknowledgeScrub { volume: name.clone() };
     let step = format!("acknowledge the scrub findings of volume {name}");
-    change(&ctx, options, action, step, async |_| {
-        show_volume(&ctx, &name, StatusCode::OK).await
-    })
-    .await
+    change(&ctx, options, action, step).await?;
+    show_volume(&ctx, &name, StatusCode::OK).await
 }

@@ -301,7 +301,7 @@ impl<'a> Draft<'a> {
         let others: Vec<_> = exceptions.map(|one| text(&one)).collect();
         match &mut first {
             _ if others.is_empty() => {}
-            OperationError::Conflict(explanation) => explanation.detail = lines(others),
+            OperationError::Conflict("state", explanation) => explanation.detail = lines(others),
             OperationError::Refused(rejected) => {
                 if let Rejected::InUse { by: reason, .. } | Rejected::State { state: reason, .. } =
                     &mut **rejected
