@@ -2,16 +2,17 @@
 //!
 //! They are one binary, so that they are linked once. A new suite needs a `mod` line here.
 
+mod attachments;
 mod backups;
 mod catalogue;
-mod certificate;
 mod checksums;
 mod clients;
+mod commands;
+mod consequences;
 mod console;
+mod control_plane;
 mod declarative;
 mod encryption;
-mod faults;
-mod guards;
 mod kernel;
 mod kubernetes;
 mod layout;
@@ -20,16 +21,18 @@ mod manual;
 mod mirrors;
 mod monitoring;
 mod nemesis;
+mod nodes;
 mod openapi;
 mod overload;
 mod power;
 mod programs;
 mod random;
-mod recovery;
-mod refusals;
-mod safeguards;
+mod replicas;
+mod runbooks;
+mod security;
 mod setup;
 mod snapshots;
 mod transfers;
+mod trash;
 mod upgrade;
 mod usability;

@@ -168,7 +168,7 @@ fn nbd_device_keeps_its_connections_across_an_engine_handover() -> anyhow::Resul
     let test = "nbd::nbd_device_keeps_its_connections_across_an_engine_handover";
     Driver::Nbd.with(test, |cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
-        crate::faults::handover::check_upgrade_and_rollback(cluster, volume, "nbd")?;
+        crate::attachments::handover::check_upgrade_and_rollback(cluster, volume, "nbd")?;
         check_nothing_was_resent()
     })
 }

@@ -75,7 +75,7 @@ fn io_continues_when_an_engine_dies_before_its_connection() -> anyhow::Result<()
 fn io_continues_across_an_engine_handover() -> anyhow::Result<()> {
     Driver::Ublk.with("ublk::io_continues_across_an_engine_handover", |cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
-        crate::faults::handover::check_upgrade_and_rollback(cluster, volume, "ublk")
+        crate::attachments::handover::check_upgrade_and_rollback(cluster, volume, "ublk")
     })
 }
 

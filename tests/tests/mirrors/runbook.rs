@@ -8,7 +8,7 @@ use stor_tests::volume::Volume;
 
 use super::site::{Pools, SCHEDULE, Site, with_two};
 use crate::backups::fill;
-use crate::recovery::Scenario;
+use crate::runbooks::Scenario;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/admin/site-failover.md");
 const VOLUMES: [&str; 2] = ["db1", "log1"];

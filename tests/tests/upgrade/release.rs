@@ -11,8 +11,8 @@ use stor_tests::wait;
 use stor_tests::writer::Writer;
 
 use super::{Load, device_name, wait_outdated};
-use crate::certificate;
 use crate::checksums::log;
+use crate::security::api_certificate;
 
 /// The release that `tests/build-release` builds.
 const PREVIOUS: &str = "0.5.0";
@@ -155,8 +155,8 @@ fn cluster_is_upgraded_without_a_failed_request() -> anyhow::Result<()> {
 fn released_clients_work_beside_an_api_certificate() -> anyhow::Result<()> {
     let programs = programs()?;
     cluster::with(|cluster| {
-        certificate::install(cluster)?;
-        certificate::check_pinning_client(cluster, &programs)
+        api_certificate::install(cluster)?;
+        api_certificate::check_pinning_client(cluster, &programs)
     })
 }
 

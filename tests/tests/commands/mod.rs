@@ -1,5 +1,4 @@
-//! Tests with invalid input of all kinds. Each case must produce one clear error, leave no partial state and
-//! lose no data.
+//! Commands that are invalid or mistaken. Each gets one clear error with a way out, and changes nothing.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,15 +8,31 @@
     clippy::print_stdout
 )]
 
-mod command_lines;
-mod corruption;
-mod orphans;
-mod pools;
-mod requests;
-mod start;
+mod empty_storage;
+mod invalid_lines;
+mod invalid_requests;
+mod refused;
+mod ways_out;
 
 use stor_api::client::Filter;
+use stor_api::objects::SnapshotState;
 use stor_tests::cluster::Cluster;
+
+use crate::backups::{MIB, fill, noise};
+
+/// Checks that a command and its dry run are both refused with `expected`.
+fn refused(cluster: &Cluster, line: &str, expected: &str) -> anyhow::Result<()> {
+    crate::backups::refused(cluster, &format!("{line} --dry-run"), expected)?;
+    crate::backups::refused(cluster, &format!("{line} --yes"), expected)
+}
+
+fn ready_snapshots(cluster: &Cluster, volume: &str) -> anyhow::Result<Vec<String>> {
+    let all = cluster
+        .run(cluster.client().snapshots(&Filter::default()))?
+        .into_iter();
+    let ready = all.filter(|one| one.volume == volume && one.state == SnapshotState::Ready);
+    Ok(ready.map(|one| one.name).collect())
+}
 
 /// Lists all nodes, pools, classes and volumes, so that a test can check that the catalogue is unchanged.
 fn catalogue(cluster: &Cluster) -> anyhow::Result<Vec<String>> {

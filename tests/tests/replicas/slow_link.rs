@@ -10,7 +10,7 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::stalls::on_machines;
+use crate::nodes::stalls::on_machines;
 
 /// The writer's requests take about 300 ms at this rate.
 const SLOW_KBITS: u32 = 450;

@@ -17,7 +17,7 @@ use stor_tests::{http, wait};
 
 const COMMANDS: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/tests/safeguards/lost_leader.commands"
+    "/tests/control_plane/lost_leader.commands"
 );
 /// More than the commands send.
 const MAX_REQUESTS: usize = 100_000;

@@ -10,7 +10,7 @@ use stor_tests::volume::Volume;
 
 use super::{MIB, fill, refused};
 use crate::backups::Target;
-use crate::faults::dead_disk::wait_pool;
+use crate::replicas::dead_disk::wait_pool;
 
 fn pool(cluster: &Cluster, node: &str) -> PathBuf {
     cluster.dir().join(node).join("pool")

@@ -13,7 +13,7 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::controllers::generate_commands;
+use super::crashes::generate_commands;
 
 /// The names of all controllers that the test ever creates.
 const ALL: [&str; 7] = ["c1", "c2", "c3", "c4", "c5", "c6", "c7"];

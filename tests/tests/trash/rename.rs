@@ -5,8 +5,9 @@ use stor_tests::cluster::{self, CLIENT};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use super::{content, json, run_all};
+use super::content;
 use crate::backups::{fill, refused};
+use crate::consequences::{json, run_all};
 
 #[test]
 fn snapshots_schedules_and_backups_follow_a_renamed_volume() -> anyhow::Result<()> {

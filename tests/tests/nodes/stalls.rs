@@ -14,7 +14,7 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, reflink, skip, wait};
 
-pub(super) fn on_machines(
+pub(crate) fn on_machines(
     name: &str,
     test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {

@@ -9,8 +9,9 @@ use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use super::{content, json, run_all};
+use super::content;
 use crate::backups::{fill, noise, refused};
+use crate::consequences::{json, run_all};
 
 const REMOTE: &str = "remote create r file://{dir}/remote";
 

@@ -1,41 +1,26 @@
-//! What protects a user from a change that they did not intend: the consequences in a plan, and the trash.
+//! A change that lowers the protection of data says so first, in every client.
 
 #![allow(clippy::indexing_slicing, reason = "tests")]
 
 mod apply;
 mod clients;
-mod defaults;
-mod lost_leader;
-mod names;
 mod protection;
-mod trash;
 
 use serde_json::Value;
 use stor_tests::cluster::Cluster;
 
-use crate::backups::digest;
-
 /// Runs commands that must succeed. `{dir}` is a directory for files.
-fn run_all(cluster: &Cluster, lines: &str) -> anyhow::Result<()> {
+pub(crate) fn run_all(cluster: &Cluster, lines: &str) -> anyhow::Result<()> {
     let lines = lines.replace("{dir}", &cluster.scratch().to_string_lossy());
     lines
         .lines()
         .try_for_each(|line| cluster.storctl_line(line.trim()).map(drop))
 }
 
-fn json(cluster: &Cluster, line: &str) -> anyhow::Result<Value> {
+pub(crate) fn json(cluster: &Cluster, line: &str) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(
         &cluster.storctl_line(&format!("{line} -o json"))?,
     )?)
-}
-
-/// The digest of a volume or a snapshot.
-fn content(cluster: &Cluster, object: &str) -> anyhow::Result<blake3::Hash> {
-    run_all(
-        cluster,
-        &format!("volume export {object} {{dir}}/exported --force"),
-    )?;
-    digest(&cluster.scratch().join("exported"))
 }
 
 /// Runs `apply` or `diff` with `text` as its file. Returns the exit status and all output.

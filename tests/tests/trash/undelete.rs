@@ -5,8 +5,9 @@ use stor_tests::cluster;
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use super::{content, json, run_all};
+use super::content;
 use crate::backups::{fill, refused};
+use crate::consequences::{json, run_all};
 
 #[test]
 fn a_deleted_volume_comes_back_with_its_snapshots() -> anyhow::Result<()> {

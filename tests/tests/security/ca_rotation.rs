@@ -16,7 +16,8 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use super::{backup, certificates, floods};
+use super::{certificates, floods};
+use crate::control_plane::backup;
 
 /// Timeout for one API call, including a leader election.
 const CALL_TIMEOUT: Duration = Duration::from_mins(1);
