@@ -177,7 +177,7 @@ impl<R> Change<'_, R> {
         self.context.confirm_risks(&self.plan_to_ask().await?, command)
     }
 
-    /// Like [`Context::confirm`], with the steps and the notes of the plan and a `warning` as the question.
+    /// Like [`Context::confirm`], with the whole plan and a `warning` as the question.
     pub async fn confirm_plan(&self, warning: &str, command: &str) -> Result<(), Failure> {
         let plan = self.plan_to_ask().await?;
         let notes: Vec<_> = plan
@@ -185,8 +185,10 @@ impl<R> Change<'_, R> {
             .iter()
             .map(|text| format!("note: {}\n", printable(text)))
             .collect();
-        self.context
-            .confirm(&(steps(&plan) + &notes.concat() + warning), command)
+        let mut lines = risks(&plan).unwrap_or_default();
+        lines.push(warning.to_owned());
+        let question = steps(&plan) + &notes.concat() + &lines.join("\n");
+        self.context.confirm(question.trim_end(), command)
     }
 
     /// Sends a change whose response has the notes of its plan, and whose consequences, if any, were confirmed.

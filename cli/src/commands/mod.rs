@@ -12,6 +12,7 @@ pub(super) mod engine;
 pub(super) mod event;
 pub(super) mod join_token;
 pub(super) mod login;
+mod members;
 pub(super) mod mirror;
 pub(super) mod node;
 pub(super) mod pool;

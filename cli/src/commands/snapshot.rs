@@ -1,10 +1,12 @@
 //! The `storctl snapshot` commands.
 
+mod rollback;
+
 use clap::Subcommand;
 use stor_api::client::Filter;
 use stor_api::objects::{
     Snapshot, SnapshotCopy, SnapshotCopyState, SnapshotFreeze, SnapshotSpec, SnapshotState, SnapshotsSpec,
-    Volume, VolumeState, word,
+    word,
 };
 use stor_api::{calls, size};
 use stor_client::snapshot::{creation_progress, percent};
@@ -12,14 +14,13 @@ use stor_client::snapshot::{creation_progress, percent};
 use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::duration::short_time;
-use crate::error::{Exit, Failure};
+use crate::error::Failure;
 use crate::existing::{IfExists, found};
 use crate::output::table::{Fields, Table};
 use crate::output::{Done, width};
 use crate::parse;
 use crate::snapshot_name::{self, Name};
 use crate::wait::snapshot::{wait_until_deleted, wait_until_ready, warn_of_copying};
-use crate::wait::volume::wait_until_created;
 
 /// Subcommands of `storctl snapshot`.
 #[derive(Debug, Subcommand)]
@@ -52,6 +53,9 @@ pub(crate) enum SnapshotVerb {
         /// Name of the new volume
         #[arg(value_parser = parse::volume_name)]
         name: String,
+        /// Restore all snapshots of that instant; their volumes get the suffix that the new name adds
+        #[arg(long, conflicts_with = "size")]
+        group: bool,
         #[command(flatten)]
         copy: volume::CopyArgs,
     },
@@ -75,6 +79,9 @@ pub(crate) enum SnapshotVerb {
         /// Cancel an unfinished rollback and return the volume to its previous state
         #[arg(long)]
         undo: bool,
+        /// Roll the volumes of all snapshots of that instant back, or none of them
+        #[arg(long, conflicts_with = "undo")]
+        group: bool,
     },
 }
 
@@ -87,9 +94,12 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
             freeze,
             if_exists,
         } => create(context, &snapshots, freeze, if_exists.of_copy()).await,
-        SnapshotVerb::Restore { snapshot, name, copy } => {
-            volume::restore_snapshot(context, snapshot, name, copy).await
-        }
+        SnapshotVerb::Restore {
+            snapshot,
+            name,
+            group,
+            copy,
+        } => volume::restore_snapshot(context, (snapshot, group), name, copy).await,
         SnapshotVerb::List { volume, of } => {
             let volume = volume.or(of);
             let empty_message = match &volume {
@@ -105,10 +115,9 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
         }
         SnapshotVerb::Delete { snapshots } => context.for_each(&snapshots, delete).await,
         SnapshotVerb::Rollback {
-            snapshot,
-            undo: false,
-        } => roll_back(context, &snapshot).await,
-        SnapshotVerb::Rollback { snapshot, undo: true } => undo_roll_back(context, &snapshot).await,
+            snapshot, undo: true, ..
+        } => rollback::undo(context, &snapshot).await,
+        SnapshotVerb::Rollback { snapshot, group, .. } => rollback::begin(context, &snapshot, group).await,
     }
 }
 
@@ -192,60 +201,6 @@ async fn delete(context: &Context, name: &Name) -> Result<(), Failure> {
     context.out.done(&Done::new("snapshot", &title, result), &text)
 }
 
-async fn roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
-    let request = context
-        .prepare(calls::roll_back(&name.volume, &name.name))
-        .await?;
-    request
-        .confirm(&format!("storctl snapshot rollback {name}"))
-        .await?;
-    warn_of_copying(context, &[name.volume.as_str()]).await?;
-    let volume = request.send().await?;
-    let volume = if context.no_wait {
-        volume
-    } else {
-        // Replace the usual hint to delete the volume: its previous data still exists, and deleting the
-        // volume would destroy it.
-        let help = format!(
-            "fix the cause and the rollback resumes automatically; or repeat the rollback to skip the \
-             failed snapshot replica; or roll back to another snapshot; or keep the previous data: storctl \
-             snapshot rollback {name} --undo"
-        );
-        let result = wait_until_created(context, &name.volume).await;
-        result.map_err(|failure| {
-            if failure.exit == Exit::Failed {
-                failure.help(help)
-            } else {
-                failure
-            }
-        })?
-    };
-    // An overwritten content has the size of its time at first.
-    let volume = match volume.growing_to_bytes.filter(|_| !context.no_wait) {
-        Some(bytes) => crate::wait::volume::wait_until_resized(context, &volume.name, bytes).await?,
-        None => volume,
-    };
-    if let Some(content) = volume
-        .overwritten
-        .last()
-        .filter(|_| volume.state != VolumeState::Creating)
-    {
-        let (name, end) = (&content.name, short_time(&content.expires));
-        context.out.remark(&format!(
-            "to undo it, until {end}: storctl snapshot rollback {}@{name}",
-            volume.name
-        ));
-    }
-    context.out.object(&volume, |volume: &Volume| {
-        let outcome = if context.no_wait {
-            "is being rolled back"
-        } else {
-            "rolled back"
-        };
-        format!("volume {} {outcome} to snapshot {name}\n", volume.name)
-    })
-}
-
 /// Formats the snapshot's state, with the percentage while data is being copied.
 fn state_with_progress(snapshot: &Snapshot) -> String {
     match creation_progress(snapshot) {
@@ -312,18 +267,6 @@ fn describe(snapshot: &Snapshot) -> String {
     format!("{}\n{}", fields.render(), table.render(width()))
 }
 
-async fn undo_roll_back(context: &Context, name: &Name) -> Result<(), Failure> {
-    let volume = context
-        .send(calls::undo_roll_back(&name.volume, &name.name))
-        .await?;
-    context.out.object(&volume, |volume: &Volume| {
-        format!(
-            "rollback cancelled; volume {} has its previous data again\n",
-            volume.name
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -353,6 +296,7 @@ mod tests {
                 copy("s2", SnapshotCopyState::Offline, None),
             ],
             wanted_copies: 2,
+            grouped: false,
             revision: 1,
             freeze: None,
         }

@@ -24,3 +24,5 @@ pub const ORDERED_SCRUBS: u32 = 26;
 pub const NAMED_CAUSES: u32 = 26;
 /// The commands of one change are applied together or not at all.
 pub const ATOMIC_CHANGES: u32 = 26;
+/// A snapshot records that another one of its group was deleted.
+pub const INCOMPLETE_GROUPS: u32 = 26;

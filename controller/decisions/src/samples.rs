@@ -120,6 +120,7 @@ pub(crate) fn snapshot() -> Snapshot {
         reason: String::new(),
         group: Uuid::from_u128(6),
         group_size: 1,
+        is_group_incomplete: false,
         committed: true,
         queued: 1,
         created: "".into(),

@@ -495,6 +495,7 @@ fn remote_response(request: &stor_proto::satellite::RemoteRequest) -> stor_proto
         listing.entries.push(stor_backup::Entry {
             backup: record.description.backup.clone(),
             record: Ok(record),
+            is_pinned: false,
         });
     }
     stor_proto::satellite::RemoteResponse {

@@ -14,6 +14,7 @@ use crate::history::all_records;
 pub use crate::history::{History, HistoryQuery};
 use crate::inventory::Inventory;
 use crate::lineage;
+use crate::pins::{self, Pins};
 use crate::progress::Progress;
 use crate::record::{BackupName, Description, Listing, Query, Record, Run};
 use crate::repository::Repository;
@@ -89,10 +90,11 @@ impl Deletion {
                 Ok(_) | Err(_) => {}
             }
         }
+        let volume = repository.volume(self.volume_id, progress);
         if let (Some(run), Some((first, _))) = (&self.run, self.backups.first()) {
-            self.require_successor(&repository.volume(self.volume_id, progress), first, run)
-                .await?;
+            self.require_successor(&volume, first, run).await?;
         }
+        pins::require_none(&volume, &self.backups).await?;
         repository.delete(self.volume_id, &self.backups, progress).await
     }
 
@@ -207,6 +209,8 @@ pub enum Operation {
     Exchange(Exchange),
     /// Reserve promotions for this cluster.
     Claim(Claim),
+    /// Set or remove the pins of backups.
+    Pin(Pins),
 }
 
 /// The response to a [`Request`].
@@ -283,7 +287,7 @@ pub struct Summary {
     pub read_bytes: u64,
     /// Bytes that were uploaded.
     pub uploaded_bytes: u64,
-    /// After a scheduled backup: the backups of that schedule and volume, including the new one.
+    /// After a scheduled backup: the backups of that schedule and volume that are not pinned, including the new one.
     pub owned: Vec<OwnedBackup>,
     /// The node has honoured [`Description::full`]. A controller of release 0.5.0 requires this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -412,6 +416,8 @@ impl Summary {
         let highest = branch.filter_map(|one| one.description.sequence).max();
         summary.higher_sequence = highest.filter(|_| highest > new.sequence);
         let findings = Findings::examine(&volume, &mut all, inventory).await?;
+        let pinned = pins::list(&volume).await?;
+        all.retain(|one| !pinned.contains(&one.description.snapshot_id));
         let series = all
             .into_iter()
             .filter(|_| new.run.is_some() && summary.rival.is_none())

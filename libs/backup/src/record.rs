@@ -121,6 +121,9 @@ pub struct Entry {
     pub backup: BackupName,
     /// The record, or the reason why it is unreadable.
     pub record: Result<Record, String>,
+    /// Whether it is kept from being pruned or deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pinned: bool,
 }
 
 /// Selects backups by the names in their keys. `None` matches everything.

@@ -189,7 +189,8 @@ impl Repository {
             let next = names.last().filter(|_| has_more).map(records::relative_key);
             let reads = stream::iter(names).map(|backup| self.entry(backup));
             let entries: Vec<Option<Entry>> = reads.buffered(CONCURRENT_READS).try_collect().await?;
-            let entries = entries.into_iter().flatten().collect();
+            let mut entries: Vec<Entry> = entries.into_iter().flatten().collect();
+            self.find_pins(&mut entries).await?;
             Ok(Listing { entries, next })
         };
         self.store.patience.limit(listing).await
@@ -269,7 +270,11 @@ impl Repository {
             Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
             other => other.map_err(|error| error.to_string()).transpose(),
         };
-        Ok(record.map(|record| Entry { backup, record }))
+        Ok(record.map(|record| Entry {
+            backup,
+            record,
+            is_pinned: false,
+        }))
     }
 
     /// Returns the newest backups of a volume. It reads no record if nothing has changed.

@@ -69,7 +69,7 @@ impl Volume {
         &self.store.progress
     }
 
-    fn directory(&self, kind: &str) -> String {
+    pub(crate) fn directory(&self, kind: &str) -> String {
         format!("volumes/{}/{kind}", self.id)
     }
 

@@ -101,6 +101,7 @@ async fn execute(repository: &Repository, operation: Operation) -> Response {
             reply.write_error = repository.probe().await?.map(|error| error.to_string());
         }
         Operation::List(query) => reply.listing = repository.list(&query).await?,
+        Operation::Pin(pins) => repository.pin(&pins).await?,
         Operation::History(query) => reply.history = Some(repository.history(&query).await?),
         Operation::Exchange(request) => reply.sites = Some(Box::pin(repository.exchange(&request)).await?),
         Operation::Claim(claim) => reply.claimant = Some(Box::pin(repository.claim(&claim)).await?),

@@ -10,6 +10,7 @@
 mod disaster;
 mod faults;
 mod formats;
+mod groups;
 pub(crate) mod incremental;
 mod results;
 mod schedules;

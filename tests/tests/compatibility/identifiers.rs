@@ -24,7 +24,7 @@ fn no_problem_type_is_removed() -> anyhow::Result<()> {
         "problem-types.txt",
         &[
             "controller/rest",
-            "controller/cluster/src/operations/volumes/attach.rs",
+            "controller/cluster/src/operations",
             "libs/api/src/transfer.rs",
             "libs/api/src/objects/plan.rs",
         ],

@@ -79,6 +79,8 @@ backup create b --remote r
 backup restore a@s --remote r --as c
 backup restore a@s --remote r --into a
 backup verify a@s --remote r
+backup pin a@s --remote r
+backup unpin a@s --remote r
 backup delete a@s --remote r
 backup undelete a@old --remote r
 backup purge a@old --remote r

@@ -152,6 +152,8 @@ fn to_object(url: &str, entry: Entry) -> Backup {
             backup.class = description.class;
             backup.replicas = description.replicas;
             backup.properties = description.properties;
+            backup.pinned = entry.is_pinned;
+            backup.group = description.group.map(|group| group.id.to_string());
             backup.schedule = description.run.map(|run| run.schedule);
             backup.created = description.created;
             backup.finished = record.finished;

@@ -40,6 +40,25 @@ fn follow_or_cancel(id: &str) -> String {
 }
 
 impl Follower {
+    /// Like [`Self::wait`], for jobs that run side by side. Each is replaced with its last state.
+    pub(super) async fn wait_for_all(
+        &self,
+        context: &Context,
+        jobs: &mut [BackupJob],
+    ) -> Result<(), Failure> {
+        let is_group = jobs.len() > 1;
+        for job in jobs {
+            *job = self.wait(context, job.clone()).await.inspect_err(|_| {
+                if is_group {
+                    context
+                        .out
+                        .remark("the other members go on; see `storctl backup jobs`");
+                }
+            })?;
+        }
+        Ok(())
+    }
+
     /// Waits until `job` has succeeded. A job that fails is an error.
     pub(super) async fn wait(&self, context: &Context, mut job: BackupJob) -> Result<BackupJob, Failure> {
         let (id, operation) = (job.id.clone(), render::operation(&job));

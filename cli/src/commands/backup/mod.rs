@@ -9,7 +9,7 @@ mod trash;
 
 use clap::{Args, Subcommand};
 use stor_api::client::{BackupRef, Filter};
-use stor_api::objects::{Backup, BackupJob, BackupSpec};
+use stor_api::objects::{Backup, BackupPin, BackupSpec};
 use stor_api::{calls, size};
 
 use crate::commands::completion;
@@ -40,6 +40,10 @@ pub(crate) enum BackupVerb {
     Verify(OneBackup),
     /// Write a backup to a raw image file; needs no cluster
     Export(Box<direct::ExportArgs>),
+    /// Keep a backup from being pruned or deleted
+    Pin(PinArgs),
+    /// Allow a backup to be pruned or deleted again
+    Unpin(PinArgs),
     /// Move a backup to the trash; other backups are not affected
     Delete(trash::Backups),
     /// Take a backup out of the trash
@@ -105,6 +109,16 @@ pub(crate) struct OneBackup {
     backup: Name,
     #[command(flatten)]
     location: Location,
+}
+
+/// Arguments of `storctl backup pin` and `unpin`.
+#[derive(Debug, Args)]
+pub(crate) struct PinArgs {
+    #[command(flatten)]
+    source: OneBackup,
+    /// Include all backups of that instant
+    #[arg(long)]
+    group: bool,
 }
 
 /// Arguments of `storctl backup create`.
@@ -180,6 +194,8 @@ pub(crate) async fn run(context: &Context, verb: BackupVerb) -> Result<(), Failu
         BackupVerb::Restore(args) => restore::run(context, *args).await,
         BackupVerb::Verify(args) => verify(context, &args).await,
         BackupVerb::Export(_) => Err(Failure::failed("`backup export` does not use a cluster")),
+        BackupVerb::Pin(args) => pin(context, &args, true).await,
+        BackupVerb::Unpin(args) => pin(context, &args, false).await,
         BackupVerb::Delete(args) => trash::delete(context, &args, "delete", calls::delete_backup).await,
         BackupVerb::Purge(args) => trash::delete(context, &args, "purge", calls::purge_backup).await,
         BackupVerb::Undelete(args) => trash::undelete(context, &args).await,
@@ -219,10 +235,14 @@ pub(super) async fn select_remote(context: &Context, named: Option<&str>) -> Res
     }
 }
 
-/// The output of `--no-wait`.
-fn print_started(context: &Context, job: &BackupJob, existing: Option<Existing>) -> Result<(), Failure> {
-    context.out.created(existing, job, |job| {
-        format!("{} started as job {}\n", render::operation(job), job.id)
+async fn pin(context: &Context, args: &PinArgs, pinned: bool) -> Result<(), Failure> {
+    let (OneBackup { backup, location }, group) = (&args.source, args.group);
+    let remote = select_remote(context, location.remote.as_deref()).await?;
+    let call = calls::pin_backup(location.of(&remote, backup), BackupPin { pinned, group });
+    let rest = if group { " and its group" } else { "" };
+    let result = if pinned { "pinned" } else { "unpinned" };
+    context.out.object(&context.send(call).await?, |_| {
+        format!("backup {backup}{rest} {result}\n")
     })
 }
 
@@ -270,7 +290,7 @@ async fn create(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
     spec.full = args.full;
     let job = context.send(calls::create_backup(&remote, &spec)).await?;
     if context.no_wait {
-        return print_started(context, &job, existing);
+        return context.out.created(existing, &job, render::started);
     }
     let mut reference = BackupRef::new(&remote, &name.volume, &name.name);
     reference.tenant = job.tenant.as_deref();
@@ -290,7 +310,7 @@ async fn verify(context: &Context, OneBackup { backup, location }: &OneBackup) -
     let reference = location.of(&remote, backup);
     let job = context.send(calls::verify_backup(reference)).await?;
     if context.no_wait {
-        return print_started(context, &job, None);
+        return context.out.object(&job, render::started);
     }
     let job = job::interruptible(async |follower| follower.wait(context, job).await).await?;
     context

@@ -34,6 +34,7 @@ pub(super) fn table(backups: &[Backup]) -> Table {
         "CREATED" left => known(short_time(&backup.created)),
         "PURGED AFTER" optional => backup.expires.as_deref().map_or_default(short_time),
         "SCHEDULE" optional => or_empty(backup.schedule.as_ref()),
+        "PINNED" optional => if backup.pinned { "yes" } else { "" },
         "CLUSTER" optional => or_empty(shows_cluster.then_some(&backup.cluster_id)),
         "ERROR" optional => Cell::new(
             backup
@@ -71,6 +72,8 @@ pub(super) fn describe(backup: &Backup) -> String {
         .field("Replicas", backup.replicas.to_string())
         .optional("Properties", &properties.join("\n"))
         .optional("Schedule", or_empty(backup.schedule.as_ref()))
+        .optional("Group", or_empty(backup.group.as_ref()))
+        .optional("Pinned", if backup.pinned { "yes" } else { "" })
         .field("Created", short_time(&backup.created))
         .field("Finished", short_time(&backup.finished))
         .field("Volume id", backup.volume_id.as_str())
@@ -100,6 +103,11 @@ pub(super) fn operation(job: &BackupJob) -> String {
         other => other.word(),
     };
     format!("{noun} of {}", subject(job))
+}
+
+/// The output of `--no-wait`.
+pub(super) fn started(job: &BackupJob) -> String {
+    format!("{} started as job {}\n", operation(job), job.id)
 }
 
 fn progress(job: &BackupJob) -> String {

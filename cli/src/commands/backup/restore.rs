@@ -1,9 +1,11 @@
 //! `storctl backup restore`: as a new volume, or into an existing one.
 
 use clap::{ArgGroup, Args};
+use stor_api::objects::BackupJob;
 use stor_api::{calls, size};
 
-use super::{OneBackup, job, print_started, render, select_remote};
+use super::{OneBackup, job, render, select_remote};
+use crate::commands::members::Members;
 use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::error::Failure;
@@ -24,59 +26,93 @@ pub(crate) struct RestoreArgs {
     #[arg(long, group = "destination", value_name = "EXISTING", add = completion::volumes(), value_parser = parse::existing,
         conflicts_with_all = ["size", "class", "replicas", "pool", "tags", "spread", "together", "min_in_sync", "if_exists"])]
     into: Option<String>,
+    /// Restore all backups of that instant; their volumes get the suffix that --as or --into adds, if any
+    #[arg(long, conflicts_with = "size")]
+    group: bool,
     #[command(flatten)]
     copy: volume::CopyArgs,
 }
 
 pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let Some(name) = args.name else {
-        return in_place(context, &args.source, &args.into.unwrap_or_default()).await;
+        return in_place(context, &args.source, &args.into.unwrap_or_default(), args.group).await;
     };
     let OneBackup { backup, location } = &args.source;
     let remote = select_remote(context, location.remote.as_deref()).await?;
     let existing = volume::check_existing(context, &name, args.copy.if_exists.of_copy()).await?;
-    let spec = args.copy.request(name)?;
-    let reference = location.of(&remote, backup);
-    let job = context.send(calls::restore_backup(reference, &spec)).await?;
+    let (spec, reference) = (args.copy.request(name)?, location.of(&remote, backup));
+    let (call, source) = if args.group {
+        let call = calls::restore_backup_group(reference, &spec);
+        (call.returning(), format!("the group of backup {backup}"))
+    } else {
+        (
+            calls::restore_backup(reference, &spec).returning(),
+            format!("backup {backup}"),
+        )
+    };
+    let mut jobs: Members<BackupJob> = context.send(call).await?;
     // A restore that is still running does copy the data.
-    let existing = existing.filter(|_| job.state.is_finished());
+    let existing = existing.filter(|_| jobs.all().iter().all(|job| job.state.is_finished()));
     if context.no_wait {
-        return print_started(context, &job, existing);
+        return context
+            .out
+            .created(existing, &jobs, |jobs| jobs.lines(render::started));
     }
-    let volume = job::interruptible(async |follower| {
-        follower.wait(context, job).await?;
-        // The job may have taken longer than --timeout.
-        let mut context = context.clone();
+    let volumes = job::interruptible(async |follower| {
+        follower.wait_for_all(context, jobs.all()).await?;
+        // The jobs may have taken longer than --timeout.
+        let (mut context, mut volumes) = (context.clone(), Vec::new());
         context.deadline = std::time::Instant::now() + context.timeout;
-        wait_until_created(&context, &spec.name).await
+        for name in jobs.all().iter().filter_map(|job| job.target.as_ref()) {
+            volumes.push(wait_until_created(&context, name).await?);
+        }
+        Ok(volumes)
     })
     .await?;
-    context.out.created(existing, &volume, |volume| {
-        volume::created_from_message(volume, &format!("backup {backup}"), true)
+    context.out.created(existing, &jobs.with(volumes), |volumes| {
+        volumes.lines(|volume| volume::created_from_message(volume, &source, true))
     })
 }
 
-async fn in_place(context: &Context, source: &OneBackup, volume: &str) -> Result<(), Failure> {
+async fn in_place(
+    context: &Context,
+    source: &OneBackup,
+    volume: &str,
+    is_group: bool,
+) -> Result<(), Failure> {
     let OneBackup { backup, location } = source;
     let remote = select_remote(context, location.remote.as_deref()).await?;
-    let request = context
-        .prepare(calls::restore_backup_into(location.of(&remote, backup), volume))
-        .await?;
-    let warning = format!("The content of volume {volume} will be replaced with backup {backup}.");
-    let options = location.options(&remote);
-    let command = format!("storctl backup restore {backup} --into {volume} {options}");
-    request.confirm_plan(&warning, &command).await?;
+    let (reference, options) = (location.of(&remote, backup), location.options(&remote));
+    let (call, flag) = if is_group {
+        (
+            calls::restore_backup_group_into(reference, volume).returning(),
+            " --group",
+        )
+    } else {
+        (calls::restore_backup_into(reference, volume).returning(), "")
+    };
+    let request = context.prepare(call).await?;
+    let command = format!("storctl backup restore {backup} --into {volume}{flag} {options}");
+    request.confirm_plan("", &command).await?;
     warn_of_copying(context, &[volume]).await?;
-    let job = request.send().await?;
+    let mut jobs: Members<BackupJob> = request.send().await?;
     if context.no_wait {
-        return print_started(context, &job, None);
+        return context.out.object(&jobs, |jobs| jobs.lines(render::started));
     }
-    let job = job::interruptible(async |follower| follower.wait(context, job).await).await?;
-    context.out.object(&job, |job| {
-        let downloaded = size::format(job.downloaded_bytes);
-        let kept = render::previous_content(job).map_or_default(|snapshot| {
-            format!("snapshot {snapshot} keeps the previous content until you delete it\n")
-        });
-        format!("backup {backup} restored into volume {volume}: {downloaded} downloaded\n{kept}")
-    })
+    job::interruptible(async |follower| follower.wait_for_all(context, jobs.all()).await).await?;
+    context.out.object(&jobs, |jobs| jobs.lines(restored_into))
+}
+
+fn restored_into(job: &BackupJob) -> String {
+    let (volume, downloaded) = (
+        job.target.as_deref().unwrap_or_default(),
+        size::format(job.downloaded_bytes),
+    );
+    let kept = render::previous_content(job).map_or_default(|snapshot| {
+        format!("snapshot {snapshot} keeps the previous content until you delete it\n")
+    });
+    format!(
+        "backup {}@{} restored into volume {volume}: {downloaded} downloaded\n{kept}",
+        job.volume, job.name
+    )
 }

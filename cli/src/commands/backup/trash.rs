@@ -5,7 +5,7 @@ use stor_api::calls::{self, Call};
 use stor_api::client::BackupRef;
 use stor_api::objects::{BackupJob, Plan};
 
-use super::{Location, backup_name, job, print_started, select_remote};
+use super::{Location, backup_name, job, render, select_remote};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::Done;
@@ -55,7 +55,7 @@ pub(super) async fn delete(
             let job: Option<BackupJob> = context.send(call.returning()).await?;
             if let Some(job) = job {
                 if context.no_wait {
-                    return print_started(context, &job, None);
+                    return context.out.object(&job, render::started);
                 }
                 follower.wait(context, job).await?;
             }

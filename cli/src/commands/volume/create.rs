@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 
-use stor_api::objects::VolumeState;
+use stor_api::objects::{Volume, VolumeState};
 use stor_api::{calls, size};
 use stor_encryption::DataKey;
 
 use super::clone::{self, created_from_message};
 use super::placement::{CopyArgs, PlacementArgs};
 use crate::commands::completion;
+use crate::commands::members::Members;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::existing::{Existing, IfExists};
@@ -65,28 +66,35 @@ pub(crate) async fn check_existing(
     if_exists.check_lookup(&format!("volume {name}"), lookup, |volume| Some(&volume.created))
 }
 
-/// Creates the volume `name` from a snapshot.
+/// Creates the volume `name` from a snapshot, and with `is_group` one from each other snapshot of its instant.
 pub(crate) async fn restore_snapshot(
     context: &Context,
-    from: Name,
+    (from, is_group): (Name, bool),
     name: String,
     args: CopyArgs,
 ) -> Result<(), Failure> {
     let existing = check_existing(context, &name, args.if_exists.of_copy()).await?;
     let spec = args.request(name)?;
-    let request = context
-        .prepare(calls::restore(&from.volume, &from.name, &spec))
-        .await?;
+    let (call, source) = if is_group {
+        let call = calls::restore_group(&from.volume, &from.name, &spec);
+        (call.returning(), format!("the group of {from}"))
+    } else {
+        (
+            calls::restore(&from.volume, &from.name, &spec).returning(),
+            from.to_string(),
+        )
+    };
+    let request = context.prepare(call).await?;
     if existing.is_none() {
         warn_of_copying(context, &[from.volume.as_str()]).await?;
     }
-    let mut volume = request.send().await?;
-    if !context.no_wait {
-        volume = wait_until_created(context, &spec.name).await?;
-        clone::warn_of_loss(context, &spec.name).await;
+    let mut volumes: Members<Volume> = request.send().await?;
+    for volume in volumes.all().iter_mut().filter(|_| !context.no_wait) {
+        *volume = wait_until_created(context, &volume.name).await?;
+        clone::warn_of_loss(context, &volume.name).await;
     }
-    context.out.created(existing, &volume, |volume| {
-        created_from_message(volume, &from.to_string(), !context.no_wait)
+    context.out.created(existing, &volumes, |volumes| {
+        volumes.lines(|volume| created_from_message(volume, &source, !context.no_wait))
     })
 }
 
@@ -99,7 +107,7 @@ pub(super) async fn create(context: &Context, args: CreateArgs) -> Result<(), Fa
     };
     let requested = match (args.from_snapshot, args.from_volume, size) {
         (Some(from), ..) => {
-            return restore_snapshot(context, from, args.name, copy(args.placement.rules)).await;
+            return restore_snapshot(context, (from, false), args.name, copy(args.placement.rules)).await;
         }
         (_, Some(source), _) => {
             return clone::clone(context, &source, args.name, copy(args.placement.rules)).await;

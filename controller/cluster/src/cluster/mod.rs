@@ -42,6 +42,7 @@ use stor_api::objects::WebhookDelivery;
 use stor_attach_token::Signer;
 use stor_catalogue::audit::Summary;
 use stor_catalogue::command::By;
+use stor_catalogue::volume::{NewVolume, Placement};
 use stor_catalogue::{Action, Catalogue, Command, Reply, Time, node};
 use stor_decisions::observed::{Observations, Observed};
 use stor_decisions::policy::Policy;
@@ -161,6 +162,8 @@ pub struct ReadView {
     /// The view has at least the log entries up to this index.
     applied: u64,
     is_overtaken: bool,
+    /// The replicas that earlier commands of a draft add, each with its size and the bytes of its data.
+    pub(crate) reserved: Vec<(Placement, u64, u64)>,
     /// The client for whom [`Context::read_view`] made this view.
     principal: Option<By>,
     /// The state reported by satellites.
@@ -176,6 +179,15 @@ impl std::fmt::Debug for ReadView {
 }
 
 impl ReadView {
+    /// Makes later placements from this view count a volume that is only drafted.
+    pub(crate) fn reserve(&mut self, new: &NewVolume, data_bytes: u64) {
+        let replicas = new
+            .placements
+            .iter()
+            .map(|at| (at.clone(), new.spec.size, data_bytes));
+        self.reserved.extend(replicas);
+    }
+
     /// Ends the transaction and returns the observations.
     pub fn end(self) -> Observations {
         self.observations
@@ -361,6 +373,7 @@ impl Cluster {
                 transaction: reader.begin().await?,
                 raft: self.raft.clone(),
                 is_overtaken: false,
+                reserved: Vec::new(),
                 principal: None,
                 observations: self.observed.snapshot(),
             })

@@ -49,6 +49,16 @@ impl Draft {
         }
     }
 
+    /// Creates objects of which either all exist or none does. Each command comes with its steps.
+    pub(super) fn of_creations(parts: Vec<(Action, Vec<String>)>) -> Self {
+        let mut draft = Self::unchanged();
+        for part in parts {
+            draft.push(part);
+        }
+        draft.has_steps_if_unchanged = false;
+        draft
+    }
+
     /// The requested state exists already.
     pub fn unchanged() -> Self {
         Self::of_several(Vec::new(), Vec::new())

@@ -9,6 +9,7 @@ mod consequences;
 mod driver;
 mod error;
 pub mod expendable;
+pub mod group;
 pub mod io;
 pub mod lookup;
 pub mod mirror;

@@ -37,7 +37,20 @@ pub(super) async fn inventory(view: &mut ReadView) -> Result<Vec<placement::Node
     let nodes = node::nodes(view.rows()).await?;
     let pools = pool::pools(view.rows()).await?;
     let tenants = tenant::all(view.rows()).await?;
-    Ok(placement::nodes(&nodes, &pools, &tenants, &view.observations))
+    let mut nodes = placement::nodes(&nodes, &pools, &tenants, &view.observations);
+    for (at, size, data_bytes) in &view.reserved {
+        let pools = nodes
+            .iter_mut()
+            .filter(|node| node.name == at.node)
+            .flat_map(|node| &mut node.pools);
+        for pool in pools.filter(|pool| pool.name == at.pool) {
+            (pool.provisioned, pool.replicas) = (pool.provisioned.saturating_add(*size), pool.replicas + 1);
+            if let placement::Report::Space { free, .. } = &mut pool.report {
+                *free = free.saturating_sub(*data_bytes);
+            }
+        }
+    }
+    Ok(nodes)
 }
 
 /// The placement decisions that the caller may see. Pools that a tenant may not use are hidden from it.

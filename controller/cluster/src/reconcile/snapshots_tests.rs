@@ -32,6 +32,7 @@ fn snapshot(n: u128, phase: SnapshotPhase) -> Snapshot {
         phase,
         group: id(7),
         group_size: 2,
+        is_group_incomplete: false,
         committed: false,
         queued: 5,
         revision: 5,

@@ -34,6 +34,59 @@ const BACKUP_CREATE: Action = Action {
     then: Then::Open("/ui/backups"),
     ..DEFAULTS
 };
+const RESTORE: Action = Action {
+    id: "backup-restore",
+    label: "Restore",
+    title: "Restore {volume}@{backup}",
+    description: "The new volume can be attached once all its data is downloaded and verified.",
+    operation: "backups_restore",
+    names: &["{remote}", "{volume}", "{backup}"],
+    command: "backup restore {volume}@{backup} --remote {remote}",
+    fields: &[
+        required("name", "Name of the new volume", Text, "--as", "db1-restored"),
+        setting(Volume, "class"),
+        setting(Volume, "replicas"),
+        setting(Volume, "min_in_sync"),
+        setting(Volume, "pool"),
+        setting(Volume, "tags"),
+        setting(Volume, "spread"),
+        setting(Volume, "together"),
+        OWNER,
+    ],
+    ..BACKUP_JOB
+};
+const RESTORE_INTO: Action = Action {
+    id: "backup-restore-into",
+    label: "Restore in place",
+    title: "Restore {volume}@{backup} into an existing volume",
+    description: "The volume must be detached. Its content is replaced, and kept in a snapshot. Only \
+                      the data that differs is downloaded.",
+    operation: "backups_restore_into",
+    names: &["{remote}", "{volume}", "{backup}"],
+    command: "backup restore {volume}@{backup} --remote {remote}",
+    fields: &[
+        required("into", "Volume to overwrite", Text, "--into", "db1"),
+        OWNER,
+    ],
+    body: |form| json!({"volume": form.get("into")}),
+    confirm: Some("overwrite"),
+    ..BACKUP_JOB
+};
+const PIN: Action = Action {
+    operation: "backups_pin",
+    names: &["{remote}", "{volume}", "{backup}"],
+    fields: &[
+        optional(
+            "group",
+            "Include all backups of that instant",
+            Switch,
+            "--group",
+            "",
+        ),
+        OWNER,
+    ],
+    ..ON_REMOTE
+};
 const OWNER: Field = optional("tenant", "", Query, "--tenant", "");
 const REMOTE: Field = required(
     "remote",
@@ -247,39 +300,43 @@ pub(super) const ACTIONS: &[Action] = &[
         fields: &[fixed("volume", Text), fixed("name", Text), REMOTE],
         ..BACKUP_CREATE
     },
+    RESTORE,
+    RESTORE_INTO,
     Action {
-        id: "backup-restore",
-        label: "Restore",
-        title: "Restore {volume}@{backup}",
-        description: "The new volume can be attached once all its data is downloaded and verified.",
-        operation: "backups_restore",
-        names: &["{remote}", "{volume}", "{backup}"],
-        command: "backup restore {volume}@{backup} --remote {remote}",
-        fields: &[
-            required("name", "Name of the new volume", Text, "--as", "db1-restored"),
-            setting(Volume, "class"),
-            setting(Volume, "replicas"),
-            setting(Volume, "pool"),
-            OWNER,
-        ],
-        ..BACKUP_JOB
+        id: "backup-restore-group",
+        label: "Restore group",
+        title: "Restore all backups of the instant of {volume}@{backup}",
+        description: "Add a suffix to the name of this volume. The other volumes get the same suffix.",
+        operation: "backups_restore_group",
+        command: "backup restore {volume}@{backup} --remote {remote} --group",
+        ..RESTORE
     },
     Action {
-        id: "backup-restore-into",
-        label: "Restore in place",
-        title: "Restore {volume}@{backup} into an existing volume",
-        description: "The volume must be detached. Its content is replaced, and kept in a snapshot. Only \
-                      the data that differs is downloaded.",
-        operation: "backups_restore_into",
-        names: &["{remote}", "{volume}", "{backup}"],
-        command: "backup restore {volume}@{backup} --remote {remote}",
-        fields: &[
-            required("into", "Volume to overwrite", Text, "--into", "db1"),
-            OWNER,
-        ],
-        body: |form| json!({"volume": form.get("into")}),
-        confirm: Some("overwrite"),
-        ..BACKUP_JOB
+        id: "backup-restore-group-into",
+        label: "Restore group in place",
+        title: "Restore all backups of the instant of {volume}@{backup} into existing volumes",
+        description: "The volumes must be detached. Their contents are replaced, and kept in snapshots.",
+        operation: "backups_restore_group_into",
+        command: "backup restore {volume}@{backup} --remote {remote} --group",
+        ..RESTORE_INTO
+    },
+    Action {
+        id: "backup-pin",
+        label: "Pin",
+        title: "Pin {volume}@{backup}",
+        description: "No schedule prunes the backup, and nobody can delete it.",
+        command: "backup pin {volume}@{backup} --remote {remote}",
+        body: |form| json!({"pinned": true, "group": form.get("group") == Some(&json!(true))}),
+        ..PIN
+    },
+    Action {
+        id: "backup-unpin",
+        label: "Unpin",
+        title: "Unpin {volume}@{backup}",
+        description: "The next run of its schedule may prune the backup.",
+        command: "backup unpin {volume}@{backup} --remote {remote}",
+        body: |form| json!({"pinned": false, "group": form.get("group") == Some(&json!(true))}),
+        ..PIN
     },
     Action {
         id: "backup-verify",

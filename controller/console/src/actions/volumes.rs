@@ -17,8 +17,35 @@ const COPY: &[Field] = &[
     NEW_NAME,
     setting(Volume, "class"),
     setting(Volume, "replicas"),
+    setting(Volume, "min_in_sync"),
     setting(Volume, "pool"),
+    setting(Volume, "tags"),
+    setting(Volume, "spread"),
+    setting(Volume, "together"),
 ];
+const RESTORE: Action = Action {
+    id: "snapshot-restore",
+    label: "Clone",
+    title: "Create a volume from {volume}@{snapshot}",
+    description: "The snapshot and its volume are not changed.",
+    operation: "snapshots_restore",
+    names: &["{volume}", "{snapshot}"],
+    command: "snapshot restore {volume}@{snapshot} {name}",
+    fields: COPY,
+    then: Then::Open("/ui/volumes/{name}"),
+    ..ON_VOLUME
+};
+const ROLLBACK: Action = Action {
+    id: "snapshot-rollback",
+    label: "Roll back",
+    title: "Roll {volume} back to {snapshot}",
+    description: "The volume loses everything written since the snapshot. The volume must be detached.",
+    operation: "snapshots_rollback",
+    names: &["{volume}", "{snapshot}"],
+    command: "snapshot rollback {volume}@{snapshot}",
+    confirm: Some("{volume}@{snapshot}"),
+    ..ON_VOLUME
+};
 
 pub(super) const ACTIONS: &[Action] = &[
     Action {
@@ -257,28 +284,25 @@ pub(super) const ACTIONS: &[Action] = &[
         },
         ..ON_VOLUME
     },
+    RESTORE,
+    ROLLBACK,
     Action {
-        id: "snapshot-restore",
-        label: "Clone",
-        title: "Create a volume from {volume}@{snapshot}",
-        description: "The snapshot and its volume are not changed.",
-        operation: "snapshots_restore",
-        names: &["{volume}", "{snapshot}"],
-        command: "snapshot restore {volume}@{snapshot} {name}",
-        fields: COPY,
-        then: Then::Open("/ui/volumes/{name}"),
-        ..ON_VOLUME
+        id: "snapshot-restore-group",
+        label: "Clone group",
+        title: "Create volumes from all snapshots of the instant of {volume}@{snapshot}",
+        description: "Add a suffix to the name of this volume. The other volumes get the same suffix.",
+        operation: "snapshots_restore_group",
+        command: "snapshot restore {volume}@{snapshot} {name} --group",
+        ..RESTORE
     },
     Action {
-        id: "snapshot-rollback",
-        label: "Roll back",
-        title: "Roll {volume} back to {snapshot}",
-        description: "The volume loses everything written since the snapshot. The volume must be detached.",
-        operation: "snapshots_rollback",
-        names: &["{volume}", "{snapshot}"],
-        command: "snapshot rollback {volume}@{snapshot}",
-        confirm: Some("{volume}@{snapshot}"),
-        ..ON_VOLUME
+        id: "snapshot-rollback-group",
+        label: "Roll group back",
+        title: "Roll all volumes back to the instant of {volume}@{snapshot}",
+        description: "The volumes lose everything written since. All must be detached.",
+        operation: "snapshots_rollback_group",
+        command: "snapshot rollback {volume}@{snapshot} --group",
+        ..ROLLBACK
     },
     Action {
         id: "snapshot-delete",

@@ -210,11 +210,13 @@ fn backup_row(session: &Session, backup: &Backup, own_cluster: &str) -> [Markup;
         ("backup", &backup.name),
         ("tenant", backup.tenant.as_deref().unwrap_or_default()),
     ];
+    let in_place = [&params[..], &[("into", backup.volume.as_str())]].concat();
     let is_readable = backup.error.is_none();
     let amount = |value| html! { @if is_readable { (size::format(value)) } };
     [
         html! {
             (text(format!("{}@{}", backup.volume, backup.name)))
+            @if backup.pinned { " " span.muted { "pinned" } }
             @for problem in backup.error.iter().chain(&backup.damage) { div { (badge(&"error")) " " (widgets::sentence(problem)) } }
             div { (widgets::properties(&backup.properties)) }
         },
@@ -232,9 +234,17 @@ fn backup_row(session: &Session, backup: &Backup, own_cluster: &str) -> [Markup;
         } @else {
             @if is_readable && backup.volume != CATALOGUE_VOLUME {
                 (button(session, "backup-restore", &params))
-                (button(session, "backup-restore-into", &[&params[..], &[("into", backup.volume.as_str())]].concat()))
+                (button(session, "backup-restore-into", &in_place))
+                @if backup.group.is_some() { div {
+                    (button(session, "backup-restore-group", &params))
+                    (button(session, "backup-restore-group-into", &in_place))
+                } }
             }
-            div { @for id in ["backup-verify", "backup-delete"] { (button(session, id, &params)) } }
+            div {
+                (button(session, "backup-verify", &params))
+                @if is_readable { (button(session, if backup.pinned { "backup-unpin" } else { "backup-pin" }, &params)) }
+                @if !backup.pinned { (button(session, "backup-delete", &params)) }
+            }
         } },
     ]
 }

@@ -47,6 +47,9 @@ pub(super) fn table(session: &Session, snapshots: &[Snapshot], names_volume: boo
             html! {
                 (button(session, "snapshot-backup", &[("volume", &snapshot.volume), ("name", &snapshot.name)]))
                 @for id in ["snapshot-restore", "snapshot-rollback", "snapshot-delete"] { (button(session, id, &params)) }
+                @if snapshot.grouped {
+                    div { @for id in ["snapshot-restore-group", "snapshot-rollback-group"] { (button(session, id, &params)) } }
+                }
             },
         ]
     });

@@ -64,6 +64,8 @@ pub fn backup(remote: &str, entry: Entry, damaged: &[Damage]) -> Backup {
         .unwrap_or(stor_api::objects::DEFAULT_SECTOR_SIZE);
     backup.wrapped_key = description.wrapped_key;
     backup.properties = description.properties;
+    backup.pinned = entry.is_pinned;
+    backup.group = description.group.map(|group| group.id.to_string());
     backup.schedule = description.run.map(|run| run.schedule);
     (backup.created, backup.finished) = (description.created, record.finished);
     backup

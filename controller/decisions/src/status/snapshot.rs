@@ -86,6 +86,7 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, observed: &Observa
         group: one.group.to_string(),
         copies,
         wanted_copies: wanted as u64,
+        grouped: one.group_size > 1,
         revision: one.revision,
         freeze: crate::freeze::result(one),
     }

@@ -5,7 +5,8 @@
 
 use super::{Call, Method, delete, patch, post};
 use crate::objects::{
-    Backup, BackupJob, BackupSpec, HandOver, Remote, RemoteChange, RemoteSpec, RestoreInto, RestoreSpec,
+    Backup, BackupJob, BackupPin, BackupSpec, HandOver, Page, Remote, RemoteChange, RemoteSpec, RestoreInto,
+    RestoreSpec,
 };
 
 /// Identifies a backup.
@@ -60,6 +61,14 @@ calls! {
     /// Starts to restore a backup into an existing, detached volume. A snapshot keeps its previous content.
     restore_backup_into(backup: BackupRef<'_>, volume: &str) -> BackupJob =
         backup.call(Method::POST, &["restore-into"]).body(&RestoreInto { volume: volume.to_owned() });
+    /// Like [`restore_backup`], for all backups of that instant. The other volumes get the suffix that the name adds.
+    restore_backup_group(backup: BackupRef<'_>, spec: &RestoreSpec) -> Page<BackupJob> =
+        backup.call(Method::POST, &["restore-group"]).body(spec);
+    /// Like [`restore_backup_into`], for all backups of that instant.
+    restore_backup_group_into(backup: BackupRef<'_>, volume: &str) -> Page<BackupJob> =
+        backup.call(Method::POST, &["restore-group-into"]).body(&RestoreInto { volume: volume.to_owned() });
+    /// Keeps a backup from being pruned or deleted, or allows that again.
+    pin_backup(backup: BackupRef<'_>, pin: BackupPin) -> Backup = backup.call(Method::PUT, &["pin"]).body(&pin);
     /// Starts to check every chunk of a backup. The job fails if one is damaged.
     verify_backup(backup: BackupRef<'_>) -> BackupJob = backup.call(Method::POST, &["verify"]);
     /// Moves a backup to the trash, or starts to remove it.

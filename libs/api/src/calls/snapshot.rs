@@ -13,12 +13,17 @@ calls! {
     /// Creates a volume from a snapshot. It is in state `creating` until its first replicas exist.
     restore(volume: &str, name: &str, spec: &RestoreSpec) -> Volume =
         post(&["snapshots", volume, name, "restore"]).body(spec);
+    /// Like [`restore`], for all snapshots of that instant. The other volumes get the suffix that the name adds.
+    restore_group(volume: &str, name: &str, spec: &RestoreSpec) -> Page<Volume> =
+        post(&["snapshots", volume, name, "restore-group"]).body(spec);
     /// Creates a volume from the current content of another volume. Poll until the new volume exists and has
     /// left the state `creating`. If the clone fails, the snapshot named by [`crate::name::of_clone`] reports
     /// the reason.
     clone_volume(volume: &str, spec: &RestoreSpec) = post(&["volumes", volume, "clone"]).body(spec);
     /// Rolls a detached volume back to a snapshot. It is in state `creating` until the rollback completes.
     roll_back(volume: &str, name: &str) -> Volume = post(&["snapshots", volume, name, "rollback"]);
+    /// Like [`roll_back`], for all snapshots of that instant.
+    roll_back_group(volume: &str, name: &str) -> Page<Volume> = post(&["snapshots", volume, name, "rollback-group"]);
     /// Cancels a rollback in progress and returns the volume to its previous state.
     undo_roll_back(volume: &str, name: &str) -> Volume = delete(&["snapshots", volume, name, "rollback"]);
     /// Creates a snapshot schedule.

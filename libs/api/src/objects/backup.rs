@@ -41,6 +41,17 @@ pub struct RestoreInto {
     pub volume: String,
 }
 
+/// Request to pin or unpin a backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupPin {
+    /// Whether it is pinned afterwards.
+    pub pinned: bool,
+    /// Apply the request to all backups of its instant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group: bool,
+}
+
 /// A complete backup, as its remote describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 // The schema `Backup` is the catalogue's backup file.
@@ -85,6 +96,12 @@ pub struct Backup {
     /// Name of the schedule that made the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
+    /// ID of its instant, if a schedule has backed up several volumes together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    /// No schedule prunes the backup, and nobody can delete it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pinned: bool,
     /// When the snapshot was taken.
     pub created: String,
     /// When the backup was completed.

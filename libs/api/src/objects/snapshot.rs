@@ -170,6 +170,9 @@ pub struct Snapshot {
     pub created: String,
     /// ID of the snapshot group, shared by snapshots that were requested together.
     pub group: String,
+    /// Whether other snapshots were requested with it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grouped: bool,
     /// The snapshot replicas.
     pub copies: Vec<SnapshotCopy>,
     /// Desired number of snapshot replicas: one for each replica of the volume.

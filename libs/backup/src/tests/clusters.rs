@@ -10,7 +10,7 @@ use super::concurrency::{at_every_request, interleave};
 use super::harness::{Image, MIB, Snapshot, Target, VOLUME, files, flip_byte, make_old};
 use crate::job::{Deletion, HistoryQuery, Summary};
 use crate::lineage::{Alias, Group, Promotion, retention_time};
-use crate::{CHUNK_SIZE, Description, Record, Repository, Run};
+use crate::{CHUNK_SIZE, Description, Pins, Query, Record, Repository, Run};
 
 /// The first snapshot of the first cluster. Lower numbers are from the second, whose snapshot 1 equals it.
 const ORIGIN: u128 = 100;
@@ -183,6 +183,58 @@ async fn retention_covers_ancestors_and_stops_at_a_rival() {
         );
     }
     assert_restores(&promoted(), &new, repository).await;
+}
+
+#[tokio::test]
+async fn pinned_backup_is_outside_the_retention_of_every_cluster() {
+    let (target, progress) = (Target::new(None).await, Arc::default());
+    let repository = &target.repository;
+    let old = back_up(&origin(), repository).await.description;
+    let new = back_up(&promoted(), repository).await;
+    let by_user = Deletion::of(old.volume_id, old.backup.clone(), old.snapshot_id);
+    let prune = Deletion {
+        run: new.description.run.clone(),
+        ..by_user.clone()
+    };
+    let mut pin = Pins {
+        backups: vec![(old.volume_id, old.backup.clone(), old.snapshot_id)],
+        is_pinned: true,
+    };
+    repository.pin(&pin).await.unwrap();
+    let all = Query {
+        limit: 10,
+        ..Query::default()
+    };
+    let listed = repository.list(&all).await.unwrap().entries;
+    assert!(listed.iter().map(|one| one.is_pinned).eq([true, false]));
+    let owned = Summary::of(repository, &new, &progress).await.unwrap().owned;
+    assert!(owned.iter().map(|one| &one.name).eq(["s1"]));
+    for deletion in [&prune, &by_user] {
+        let error = deletion.perform(repository, &progress).await.unwrap_err();
+        assert!(error.to_string().contains("is pinned"), "{error}");
+    }
+    assert_restores(
+        &origin(),
+        &repository.record(&old.backup).await.unwrap(),
+        repository,
+    )
+    .await;
+
+    pin.is_pinned = false;
+    repository.pin(&pin).await.unwrap();
+    prune.perform(repository, &progress).await.unwrap();
+    repository.record(&old.backup).await.unwrap_err();
+
+    pin.is_pinned = true;
+    repository.pin(&pin).await.unwrap_err();
+    // The pin of a backup that is gone keeps nothing from being cleaned up.
+    let marker = target
+        .root
+        .join(format!("volumes/{VOLUME}/pins/{}", old.snapshot_id));
+    fs::create_dir_all(marker.parent().unwrap()).unwrap();
+    fs::write(&marker, "").unwrap();
+    by_user.perform(repository, &progress).await.unwrap();
+    assert!(!marker.exists());
 }
 
 #[test]

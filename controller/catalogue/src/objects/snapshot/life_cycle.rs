@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::{CreateSnapshots, NewSnapshot, Snapshot, SnapshotFilter, SnapshotPhase, SnapshotReplicaPhase};
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{query, statements};
-use crate::feature_version::DEFAULT_TRASH;
+use crate::feature_version::{DEFAULT_TRASH, INCOMPLETE_GROUPS};
 use crate::objects::replica::ReplicaPhase;
 use crate::objects::snapshot;
 use crate::objects::volume::{self, Intent, Volume};
@@ -40,6 +40,7 @@ statements! {
         OR s.id = m.mirror ->> '$.applied.snapshot' AND NOT m.mirror ->> '$.applied.is_diverged' \
         OR s.id IN (SELECT value FROM json_each(m.mirror, '$.obsolete')))";
     DELETE_SNAPSHOT = "DELETE FROM snapshots WHERE id = ?";
+    MARK_GROUP_INCOMPLETE = "UPDATE snapshots SET batch_incomplete = 1 WHERE batch = ?";
 }
 
 impl Apply<'_> {
@@ -381,6 +382,9 @@ impl Apply<'_> {
             self.snapshot_event(&snapshot, "snapshot-deleted", &message)
                 .await?;
             self.run(DELETE_SNAPSHOT, snapshot.id).await?;
+            if self.feature_version >= INCOMPLETE_GROUPS {
+                self.run(MARK_GROUP_INCOMPLETE, snapshot.group).await?;
+            }
         }
         Ok(())
     }

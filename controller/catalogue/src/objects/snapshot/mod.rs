@@ -104,8 +104,10 @@ pub struct Snapshot {
     pub reason: String,
     /// ID of the group of snapshots that were requested together.
     pub group: Uuid,
-    /// Number of snapshots in the group.
+    /// Number of snapshots that the group has now.
     pub group_size: u64,
+    /// The group has had further ones.
+    pub is_group_incomplete: bool,
     /// The group is committed: every engine of the group has paused writes.
     pub committed: bool,
     /// The progress of the file system freeze, if one was requested.

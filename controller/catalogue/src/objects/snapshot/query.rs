@@ -51,7 +51,7 @@ statements! {
     /// `?` is a JSON list of ids.
     SNAPSHOTS = "SELECT s.id, s.volume, s.volume_name, s.name, s.size, s.phase, s.reason, s.batch, s.go, s.queued, \
         s.freeze, s.created, s.revision, s.clone, s.clone_made, s.mismatches, s.lost, s.repeated, s.tenant, \
-        (SELECT COUNT(*) FROM snapshots b WHERE b.batch = s.batch) AS batch_size \
+        s.batch_incomplete, (SELECT COUNT(*) FROM snapshots b WHERE b.batch = s.batch) AS batch_size \
         FROM snapshots s WHERE s.id IN (SELECT value FROM json_each(?)) ORDER BY s.queued, s.id";
     /// `?` is a JSON list of ids.
     SNAPSHOT_REPLICAS = "SELECT snapshot, replica, node, pool, phase, is_copy, outdated, COALESCE(pending, 0) AS pending, \
@@ -133,6 +133,7 @@ impl FromRow<'_, SqliteRow> for Snapshot {
             reason: row.try_get("reason")?,
             group: uuid(row, "batch")?,
             group_size: row.try_get("batch_size")?,
+            is_group_incomplete: row.try_get("batch_incomplete")?,
             committed: row.try_get("go")?,
             queued: row.try_get("queued")?,
             created: row.try_get("created")?,

@@ -1,29 +1,23 @@
-//! Finds backups in a remote, and queues the jobs that create, restore and verify them.
+//! Finds backups in a remote, and queues the jobs that create and verify them.
 
 use futures_util::future::{BoxFuture, try_join_all};
 use stor_api::name;
-use stor_api::objects::{
-    BackupJobKind, BackupSpec, CATALOGUE_VOLUME, COPY_OF_PROPERTY, ConsequenceKind, Plan, RestoreSpec,
-};
+use stor_api::objects::{BackupJobKind, BackupSpec, CATALOGUE_VOLUME, ConsequenceKind, Plan};
 use stor_backup::{BackupName, Entry, Listing, Query, Record};
-use stor_catalogue::backup::{self, BackupRestore, DeletedBackup, Job, NewJob};
+use stor_catalogue::backup::{self, DeletedBackup, Job, NewJob};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::remote::StoredRemoteSpec;
 use stor_catalogue::snapshot::{self, NewSnapshot};
-use stor_catalogue::volume::{self, NewVolume, StoredVolumeSpec, Volume};
+use stor_catalogue::volume::{self, Volume};
 use stor_catalogue::{Action, Outcome, Rejected};
-use stor_decisions::drbd_device;
 use stor_replication::ids::SnapshotId;
-use stor_replication::volume_row::MAX_REPLICAS;
 use uuid::Uuid;
 
+use super::remote_request::{self, MAX_PAGE};
+use super::{backup_owners, remote};
 use crate::cluster::Context;
-use crate::operations::backups::remote_request::{self, MAX_PAGE};
-use crate::operations::volumes::volume_create::{self, Needs};
-use crate::operations::{
-    Done, Draft, Explanation, OperationError, Options, Result, backups::backup_owners, backups::remote,
-    snapshots::copies, snapshots::restore, submit,
-};
+use crate::operations::group::Scope;
+use crate::operations::{Done, Draft, Explanation, OperationError, Options, Result, submit};
 
 /// The names in a request for one backup.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +56,17 @@ pub enum Queued {
     Planned(Plan),
     /// The job, which is new unless the outcome is `Unchanged`.
     Job(Box<Job>, Outcome),
+    /// The jobs for the members of a group.
+    Group(Vec<Job>),
+}
+
+impl Queued {
+    pub(super) fn of(mut jobs: Vec<Job>, scope: Scope, outcome: Outcome) -> Self {
+        match jobs.pop_if(|_| scope == Scope::One) {
+            Some(job) => Self::Job(Box::new(job), outcome),
+            None => Self::Group(jobs),
+        }
+    }
 }
 
 /// Lists the backups that match `query` and that the caller may see. A page may be short.
@@ -238,7 +243,10 @@ fn ambiguous_name(address: Address<'_>, own: Option<Uuid>, earlier: Option<Uuid>
 }
 
 pub(in crate::operations) async fn find_record(ctx: &Context, address: Address<'_>) -> Result<Record> {
-    let Entry { backup, record } = find(ctx, address).await?;
+    record_of(find(ctx, address).await?)
+}
+
+pub(super) fn record_of(Entry { backup, record, .. }: Entry) -> Result<Record> {
     record.map_err(|reason| {
         let title = format!("the record of backup {backup} is unreadable");
         OperationError::Remote(Explanation::boxed(
@@ -399,116 +407,4 @@ pub fn verify<'a>(ctx: &'a Context, address: Address<'a>, options: Options) -> B
         )
         .await
     })
-}
-
-/// Creates a volume whose replicas are filled from a backup.
-pub fn restore<'a>(
-    ctx: &'a Context,
-    address: Address<'a>,
-    spec: RestoreSpec,
-    options: Options,
-) -> BoxFuture<'a, Result<Queued>> {
-    Box::pin(async move {
-        let properties = volume_create::first_properties(&spec.properties)?;
-        if !spec.nodes.is_empty() {
-            return Err(OperationError::invalid(
-                "the restore of a backup cannot be placed on given nodes; omit `nodes`",
-            ));
-        }
-        name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
-        let mut record = find_volume_record(ctx, address).await?;
-        // The new volume gets the record's properties, and these belong to the device of the old one.
-        record
-            .description
-            .properties
-            .retain(|key, _| !drbd_device::is_property(key) && key != COPY_OF_PROPERTY);
-        if spec.class.is_none() && spec.name != record.description.backup.volume {
-            copies::leave_selectors(&mut ctx.read_view().await?, &mut record.description.properties).await?;
-        }
-        let source = &record.description;
-        let action = |mut new: NewVolume| {
-            let record = record.clone();
-            new.properties.extend(properties.clone());
-            Action::RestoreBackup(Box::new(new_job(address.remote, BackupRestore { record, new })))
-        };
-        match place_for(ctx, (address.remote, &record), (&spec, None), &action, options).await? {
-            Done::Planned(mut plan) => {
-                if !plan.steps.is_empty() {
-                    plan.steps
-                        .push(format!("fill the replicas from backup {}", source.backup));
-                }
-                Ok(Queued::Planned(plan))
-            }
-            Done::Applied(outcome) => {
-                let mut view = ctx.read_view().await?;
-                let missing = || OperationError::not_found(Kind::Volume, &spec.name);
-                let volume = volume::volume_named(view.rows(), &spec.name)
-                    .await?
-                    .ok_or_else(missing)?;
-                let job = backup::restore_of(view.rows(), volume.row.volume)
-                    .await?
-                    .ok_or_else(missing)?;
-                Ok(Queued::Job(Box::new(job), outcome))
-            }
-        }
-    })
-}
-
-/// Finds a backup that a volume can hold.
-pub(in crate::operations) async fn find_volume_record(ctx: &Context, address: Address<'_>) -> Result<Record> {
-    if address.volume == CATALOGUE_VOLUME {
-        return Err(OperationError::Malformed(Explanation::boxed(
-            "a backup of the catalogue cannot be restored to a volume".to_owned(),
-            "",
-            "write it to a file with `storctl backup export`, and pass that to `storctl controller restore`",
-        )));
-    }
-    find_record(ctx, address).await
-}
-
-/// Places a new volume that can take a backup, and proposes the command that `action` builds for it. Without a
-/// setting, its class or the default decides on `checksums`.
-pub(in crate::operations) async fn place_for(
-    ctx: &Context,
-    (remote, record): (&str, &Record),
-    (spec, checksums): (&RestoreSpec, Option<bool>),
-    action: &(dyn Fn(NewVolume) -> Action + Sync),
-    options: Options,
-) -> Result<Done> {
-    let source = &record.description;
-    let size = stor_api::size::check_volume(source.size_bytes).map_err(OperationError::invalid)?;
-    let mut view = ctx.read_view().await?;
-    remote::require(&mut view, remote).await?;
-    let mut stored = restore::volume_spec(spec, size, None)?;
-    stored.tenant = backup_owners::tenant_for(&mut view, remote, source).await?;
-    let of_source = StoredVolumeSpec {
-        class: source.class.clone(),
-        ..StoredVolumeSpec::default()
-    };
-    let copied = copies::Source {
-        name: &source.backup.volume,
-        spec: &of_source,
-        properties: &source.properties,
-    };
-    let requested = spec.class.as_deref();
-    let properties = copies::inherit(&mut view, copied, (&spec.name, requested), &mut stored).await?;
-    drop(view);
-    if stored.class.is_none() && requested.is_none() && (1..=MAX_REPLICAS).contains(&source.replicas.into()) {
-        stored.replicas.get_or_insert(source.replicas);
-    }
-    let needs = Needs {
-        checksums,
-        near: &std::collections::BTreeMap::new(),
-        nodes: std::collections::BTreeSet::new(),
-        format: crate::operations::volumes::volume_format::check(
-            source.sector_size,
-            source.wrapped_key.clone(),
-        )?,
-        data_bytes: record.data_bytes,
-    };
-    let action = |new| {
-        let properties = properties.clone();
-        action(NewVolume { properties, ..new })
-    };
-    volume_create::place(ctx, (&spec.name, &stored), &needs, &action, options).await
 }

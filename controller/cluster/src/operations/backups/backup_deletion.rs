@@ -38,7 +38,9 @@ async fn find_for_deletion(ctx: &Context, address: Address<'_>) -> Result<(Delet
             None,
         ));
     }
-    let Entry { backup, record } = find(ctx, address).await?;
+    let entry = find(ctx, address).await?;
+    super::pin::require_unpinned(&entry, address.remote)?;
+    let Entry { backup, record, .. } = entry;
     let is_readable = record.is_ok();
     let description = record.unwrap_or_default().description;
     let deletion = Deletion::of(description.volume_id, backup, description.snapshot_id);

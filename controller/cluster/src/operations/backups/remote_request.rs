@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use stor_backup::job::{Failure, History, HistoryQuery, Operation, Reply, Request, Response};
 use stor_backup::site::{Claim, Exchange, Sites};
-use stor_backup::{Listing, Query};
+use stor_backup::{Listing, Pins, Query};
 use stor_catalogue::command::By;
 use stor_catalogue::node::{self, NodeKind};
 use stor_catalogue::remote::StoredRemoteSpec;
@@ -37,6 +37,11 @@ pub(in crate::operations) async fn list(
     query: Query,
 ) -> Result<Listing> {
     Ok(read(ctx, remote, Operation::List(query)).await?.listing)
+}
+
+/// Sets or removes pins.
+pub(super) async fn pin(ctx: &Context, remote: &StoredRemoteSpec, pins: Pins) -> Result<()> {
+    read(ctx, remote, Operation::Pin(pins)).await.map(drop)
 }
 
 /// Performs an operation that needs no principal, because nothing is proposed.

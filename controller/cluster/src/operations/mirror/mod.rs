@@ -25,6 +25,8 @@ pub use group::{create_group, delete_group, group_summaries};
 pub use switch::{Switched, switch};
 
 use super::backups::remote_request::MAX_PAGE;
+use super::backups::restore;
+use super::volumes::volume_create;
 use super::{Done, OperationError, Options, Result, Running, backups::backup};
 use crate::cluster::{Context, ReadView};
 
@@ -226,12 +228,6 @@ async fn create_from(ctx: &Context, spec: &MirrorSpec, record: &Record, options:
     };
     let settings = Configuration::of(source).and_then(|one| one.settings);
     let checksums = settings.map(|one| one.checksums).filter(|_| spec.class.is_none());
-    backup::place_for(
-        ctx,
-        (&spec.remote, record),
-        (&volume, checksums),
-        &action,
-        options,
-    )
-    .await
+    let wanted = restore::volume_for(ctx, (&spec.remote, record), (&volume, checksums), action).await?;
+    volume_create::place(ctx, &[wanted], options).await
 }

@@ -2,51 +2,75 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::BoxFuture;
 use stor_api::objects::RestoreSpec;
 use stor_api::{name, size};
+use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::snapshot::{self, CloneSpec, CloneVolume, Restore, Snapshot};
 use stor_catalogue::volume::{self, NewVolume, Placement, StoredVolumeSpec, Volume, VolumeFormat};
-use stor_catalogue::{Action, Outcome};
+use stor_catalogue::{Action, Outcome, Rejected};
 use stor_decisions::placement;
 use stor_decisions::verdict::snapshot::{judge, readers, sources_to_check};
 use stor_replication::ids::{Lineage, VolumeId};
 use uuid::Uuid;
 
 use crate::cluster::{Context, ReadView};
+use crate::operations::group::{self, Scope};
 use crate::operations::lookup::{class_of, require_snapshot, require_unreserved, require_volume};
 use crate::operations::placing::{no_placement, requested_nodes};
 use crate::operations::snapshots::restore_targets::{inventory_without_trash, is_readable, targets};
 use crate::operations::volumes::volume_create::{first_properties, min_in_sync, normalize_spec};
-use crate::operations::{Draft, OperationError, Options, Result, Running, run, snapshots::copies};
+use crate::operations::{Done, Draft, OperationError, Options, Result, Running, run, snapshots::copies};
 
 const ADD_ROOM: &str = "add a node or pool that satisfies the placement rules or bring one back online, free some \
                         space, or request fewer replicas";
 
-/// Creates a volume from the snapshot `volume@name`.
+/// Creates a volume from the snapshot `volume@name`, or from each of its group. Returns their names too.
 pub fn restore<'a>(
     ctx: &'a Context,
-    volume: &'a str,
-    name: &'a str,
+    (volume, name, scope): (&'a str, &'a str, Scope),
     spec: RestoreSpec,
     options: Options,
-) -> Running<'a> {
+) -> BoxFuture<'a, Result<(Done, Vec<String>)>> {
     Box::pin(async move {
         let properties = first_properties(&spec.properties)?;
         name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
+        group::require_no_size(spec.size_bytes, scope)?;
         let nodes = requested_nodes(&spec.nodes)?;
-        let (spec, nodes, properties) = (&spec, &nodes, &properties);
+        let mut view = ctx.read_view().await?;
+        let named = require_snapshot(&mut view, volume, name).await?;
+        let (members, left_out) = group::snapshots(&mut view, named, scope).await?;
+        drop(view);
+        let names = group::names(members.iter().map(|one| &one.volume_name), &spec.name)?;
+        let note = left_out.map(|others| {
+            format!("snapshot {volume}@{name} was taken with {others}; `snapshot restore --group` restores them together")
+        });
+        let (spec, nodes, properties, note, members, new_names) =
+            (&spec, &nodes, &properties, &note, &members, &names);
         let running = run(ctx, options, |attempt| {
             Box::pin(async move {
-                let view = attempt.view().await?;
-                let row = require_snapshot(view, volume, name).await?;
-                require_unreserved(view, &spec.name).await?;
-                let mut restore = draft(view, &row, spec, nodes).await?;
-                restore.new.properties.extend(properties.clone());
-                let step = format!("create volume {} from snapshot {volume}@{name}", spec.name);
-                Ok(Draft::new(Action::RestoreSnapshot(restore), vec![step]))
+                let (view, mut parts) = (attempt.view().await?, Vec::new());
+                group::require_all_or_none(view, new_names).await?;
+                for (member, name) in members.iter().zip(new_names.iter().cloned()) {
+                    name::check(name::Kind::Volume, &name).map_err(OperationError::invalid)?;
+                    let gone = || OperationError::not_found(Kind::Snapshot, &member.full_name());
+                    let row = snapshot::snapshot(view.rows(), member.id)
+                        .await?
+                        .ok_or_else(gone)?;
+                    require_unreserved(view, &name).await?;
+                    let step = format!("create volume {name} from snapshot {}", row.full_name());
+                    let spec = RestoreSpec { name, ..spec.clone() };
+                    require_same_settings(view, &spec).await?;
+                    let mut restore = draft(view, &row, &spec, nodes).await?;
+                    restore.new.properties.extend(properties.clone());
+                    view.reserve(&restore.new, 0);
+                    parts.push((Action::RestoreSnapshot(restore), vec![step]));
+                }
+                Ok(Draft::of_creations(parts).with_notes(Vec::from_iter(note.clone())))
             })
         });
-        running.await
+        let done = running.await?;
+        Ok((done, names))
     })
 }
 
@@ -63,10 +87,56 @@ pub fn clone(ctx: &Context, command: CloneVolume, options: Options) -> Running<'
             if view.check(&action).await?? == Outcome::Created {
                 check_clone_placement(view, &source, &spec).await?;
             }
+            require_same_settings(view, &spec).await?;
             let step = format!("create volume {} as a clone of volume {source}", spec.name);
             Ok(Draft::new(action, vec![step]))
         })
     })
+}
+
+/// Refuses a repeated request that asks for a setting which its volume does not have.
+async fn require_same_settings(view: &mut ReadView, request: &RestoreSpec) -> Result<()> {
+    let found = volume::volume_named(view.rows(), &request.name).await?;
+    let Some(volume) = found.filter(|one| view.may_see(one.spec.tenant.as_ref())) else {
+        return Ok(());
+    };
+    let (wanted, present) = (volume_spec(request, 0, None)?, &volume.spec);
+    let differs = |wanted: &Option<String>, present| wanted.is_some() && wanted != present;
+    // The spec has a number only if a request gave one.
+    let is_other = |wanted: Option<u8>, given, actual| {
+        wanted != given && wanted.is_some_and(|one| usize::from(one) != actual)
+    };
+    let settings = [
+        ("size", wanted.size > volume.grow_to.unwrap_or(volume.row.size)),
+        ("class", differs(&wanted.class, &present.class)),
+        (
+            "replica count",
+            is_other(wanted.replicas, present.replicas, volume.lasting_replicas()),
+        ),
+        ("pool", differs(&wanted.pool, &present.pool)),
+        (
+            "list of tags",
+            !wanted.tags.is_empty() && wanted.tags != present.tags,
+        ),
+        ("spread", differs(&wanted.anti_affinity, &present.anti_affinity)),
+        ("together", differs(&wanted.affinity, &present.affinity)),
+        (
+            "min-in-sync",
+            is_other(
+                wanted.min_in_sync,
+                present.min_in_sync,
+                volume.row.min_in_sync.into(),
+            ),
+        ),
+    ];
+    match settings.into_iter().find(|(_, differs)| *differs) {
+        Some((setting, _)) => Err(Rejected::Exists {
+            object: Object::new(Kind::Volume, &volume.name),
+            difference: format!("its {setting} differs"),
+        }
+        .into()),
+        None => Ok(()),
+    }
 }
 
 async fn check_clone_placement(view: &mut ReadView, source: &str, spec: &RestoreSpec) -> Result<()> {

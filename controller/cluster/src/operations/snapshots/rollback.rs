@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use stor_api::objects::ReplicaCountChange;
-use stor_catalogue::Action;
+use futures_util::future::BoxFuture;
+use stor_api::objects::{ConsequenceKind, ReplicaCountChange};
+use stor_api::size;
 use stor_catalogue::checksums::Loss;
 use stor_catalogue::expendable::{ExpendableReplica, Item};
+use stor_catalogue::outcome::Kind;
 use stor_catalogue::snapshot::{self, Reinstate, RollBack, Snapshot, SnapshotReplica};
-use stor_catalogue::volume::Volume;
+use stor_catalogue::volume::{self, Volume};
+use stor_catalogue::{Action, pool};
 use stor_decisions::checksums;
 use stor_decisions::observed::Observations;
 use stor_decisions::verdict::snapshot::{readers, sources_to_check};
@@ -16,9 +19,116 @@ use stor_replication::ids::{Lineage, ReplicaId};
 use uuid::Uuid;
 
 use crate::cluster::{Context, ReadView};
-use crate::operations::lookup::{require_unlocked, require_volume};
+use crate::operations::group::{self, Scope};
+use crate::operations::lookup::{require_snapshot, require_unlocked, require_volume};
 use crate::operations::replicas::replica_count::{self, chosen_min_in_sync};
 use crate::operations::{Done, Draft, OperationError, Options, Result, Running, submit, volumes::trash};
+
+/// Rolls a volume back to its snapshot or overwritten content `name`, or each volume of that snapshot's group. Returns the
+/// names of the volumes too.
+pub fn begin<'a>(
+    ctx: &'a Context,
+    (volume, name, scope): (&'a str, &'a str, Scope),
+    options: Options,
+) -> BoxFuture<'a, Result<(Done, Vec<String>)>> {
+    Box::pin(async move {
+        let mut view = ctx.read_view().await?;
+        let row = require_volume(&mut view, volume).await?;
+        if let Some(content) = row.overwritten.iter().find(|one| one.name == name) {
+            if scope == Scope::Group {
+                return Err(group::alone(&format!("the overwritten content {volume}@{name}")));
+            }
+            drop(view);
+            return Ok((
+                reinstate(ctx, &row, content.since, options).await?,
+                vec![row.name],
+            ));
+        }
+        let named = require_snapshot(&mut view, volume, name).await?;
+        let (members, left_out) = group::snapshots(&mut view, named, scope).await?;
+        let mut change = Draft::unchanged().with_consequences(left_out.map(|others| {
+            ConsequenceKind::DeletesData.because(format!(
+                "Snapshot {volume}@{name} was taken with {others}, whose volumes keep their present content. --group rolls \
+                 them back together."
+            ))
+        }));
+        let (observed, mut copying, mut names) = (view.observations.clone(), BTreeMap::new(), Vec::new());
+        for snapshot in &members {
+            let gone = || OperationError::not_found(Kind::Volume, &snapshot.volume_name);
+            let row = volume::volume(view.rows(), snapshot.volume)
+                .await?
+                .ok_or_else(gone)?;
+            let label = snapshot.full_name();
+            require_unlocked(&row, &view)?;
+            if adds_damage(&row, snapshot, &observed) {
+                return Err(OperationError::coded(
+                    "not-ready",
+                    format!("cannot roll back to snapshot {label}"),
+                    "Every available replica of it is damaged, and the volume's current data would be lost.",
+                    format!("wait for its repair, or run storctl volume create NAME --from-snapshot {label}"),
+                ));
+            }
+            let sources = usable_sources(&row, snapshot, &observed);
+            check_free_space(&mut view, &row, snapshot, &sources, &mut copying).await?;
+            let action = Action::RollBack(RollBack {
+                keep_seconds: keep_seconds(ctx, &mut view, &row).await?,
+                ..draft(&row, snapshot, &observed)
+            });
+            change.push((
+                action,
+                vec![format!("roll volume {} back to snapshot {label}", row.name)],
+            ));
+            names.push(row.name);
+        }
+        drop(view);
+        Ok((submit(ctx, options, change).await?, names))
+    })
+}
+
+/// Checks the free space for a rollback. The current data is kept until the new replicas are ready, so a pool
+/// that cannot share blocks needs space for both. `copying` sums that up for each node and pool.
+async fn check_free_space(
+    view: &mut ReadView,
+    volume: &Volume,
+    snapshot: &Snapshot,
+    sources: &BTreeMap<ReplicaId, &SnapshotReplica>,
+    copying: &mut BTreeMap<(String, String), u64>,
+) -> Result<()> {
+    for (replica, copy) in sources {
+        let Some(pool) = pool::pool(view.rows(), &copy.pool, &copy.node).await? else {
+            continue;
+        };
+        let report = view
+            .observations
+            .node(&copy.node)
+            .and_then(|report| report.pool(&pool));
+        let Some(pool_report) = report.filter(|pool_report| pool_report.snapshots == "copy") else {
+            continue;
+        };
+        let copied = view
+            .observations
+            .snapshot_replica(&copy.node, snapshot.id, *replica);
+        let total = copying.entry((copy.node.clone(), copy.pool.clone())).or_default();
+        *total += copied.map_or(0, |copied| copied.allocated_bytes);
+        let needed = *total;
+        if needed > pool_report.free_bytes {
+            let (needed, free) = (size::format(needed), size::format(pool_report.free_bytes));
+            let title = format!(
+                "not enough free space to roll volume {} back to snapshot {}",
+                volume.name,
+                snapshot.full_name()
+            );
+            let detail = format!(
+                "Pool {} on {} cannot share blocks. It has {free} free, but copying the snapshot needs {needed}, and the \
+                 volume's current data is kept until the copy is complete.",
+                copy.pool, copy.node
+            );
+            let remedy = "free up space in that pool, or move the replica to another pool";
+            return Err(OperationError::coded("no-room", title, detail, remedy));
+        }
+    }
+    Ok(())
+}
 
 /// Drafts a rollback that can be undone until it completes.
 pub fn draft(volume: &Volume, snapshot: &Snapshot, observed: &Observations) -> RollBack {
@@ -36,7 +146,7 @@ pub fn draft(volume: &Volume, snapshot: &Snapshot, observed: &Observations) -> R
 }
 
 /// How long the trash keeps what a user's rollback overwrites. Half of a restore is not worth keeping.
-pub async fn keep_seconds(ctx: &Context, view: &mut ReadView, volume: &Volume) -> Result<u64> {
+async fn keep_seconds(ctx: &Context, view: &mut ReadView, volume: &Volume) -> Result<u64> {
     if volume.restore.is_some() || !trash::has_default_trash(view).await? {
         return Ok(0);
     }
@@ -49,7 +159,7 @@ pub async fn keep_seconds(ctx: &Context, view: &mut ReadView, volume: &Volume) -
 
 /// Gives a volume an overwritten content again. That comes with the replicas of its time, so the volume then gets
 /// further ones if it has had more since.
-pub fn reinstate<'a>(ctx: &'a Context, volume: &'a Volume, since: u64, options: Options) -> Running<'a> {
+fn reinstate<'a>(ctx: &'a Context, volume: &'a Volume, since: u64, options: Options) -> Running<'a> {
     Box::pin(async move {
         let (mut view, name) = (ctx.read_view().await?, &volume.name);
         require_unlocked(volume, &view)?;
@@ -135,7 +245,7 @@ pub fn usable_sources<'a>(
 }
 
 /// Whether the rollback would give up good data of the volume for sectors that no available snapshot replica has.
-pub fn adds_damage(volume: &Volume, snapshot: &Snapshot, observed: &Observations) -> bool {
+fn adds_damage(volume: &Volume, snapshot: &Snapshot, observed: &Observations) -> bool {
     let online = readers(snapshot, Some(volume), observed);
     let loss = snapshot.loss_among(|id| online.iter().any(|one| one.id == id && one.is_online));
     let lost = Loss::listed(checksums::damage(volume, observed).lost.into_keys().collect());

@@ -15,7 +15,7 @@ use crate::cluster::{Context, ReadView};
 use crate::operations::lookup::class_of;
 use crate::operations::placing::{inventory, no_placement, requested_nodes, visible};
 use crate::operations::snapshots::restore_targets::inventory_for;
-use crate::operations::{Done, Draft, OperationError, Options, Result, Running, consequences, run};
+use crate::operations::{Done, Draft, OperationError, Options, Result, Running, consequences, group, run};
 
 /// Creates a volume. A tenant's volume always belongs to that tenant.
 pub fn create(ctx: &Context, spec: VolumeSpec, options: Options) -> Running<'_> {
@@ -54,17 +54,23 @@ pub(in crate::operations) async fn create_with(
         validated.tenant = Some(tenant.to_owned());
     }
     let needs = Needs {
-        near: &near,
+        near,
         nodes,
         format,
         checksums,
         data_bytes: 0,
     };
-    let action = |new| {
+    let action = Box::new(|new| {
         let properties = properties.clone();
         action(NewVolume { properties, ..new })
+    });
+    let wanted = Wanted {
+        name,
+        spec: validated,
+        needs,
+        action,
     };
-    place(ctx, (&name, &validated), &needs, &action, options).await
+    place(ctx, &[wanted], options).await
 }
 
 /// Validates the properties of a new volume. Stor's own have effects that only a change of a volume checks.
@@ -97,9 +103,9 @@ pub(in crate::operations) async fn format_of(ctx: &Context, request: &VolumeSpec
 }
 
 /// What a new volume needs in addition to its spec.
-pub(in crate::operations) struct Needs<'a> {
+pub(in crate::operations) struct Needs {
     /// The properties of the nodes to prefer.
-    pub(in crate::operations) near: &'a BTreeMap<String, String>,
+    pub(in crate::operations) near: BTreeMap<String, String>,
     /// If not empty, the only nodes to consider.
     pub(in crate::operations) nodes: BTreeSet<String>,
     /// Its sector size and encryption.
@@ -110,24 +116,41 @@ pub(in crate::operations) struct Needs<'a> {
     pub(in crate::operations) data_bytes: u64,
 }
 
-/// Places a new volume and proposes the command that `action` builds for it.
+/// A new volume that has no placement yet.
+pub(in crate::operations) struct Wanted<'a> {
+    pub(in crate::operations) name: String,
+    pub(in crate::operations) spec: StoredVolumeSpec,
+    pub(in crate::operations) needs: Needs,
+    /// Builds the command that creates it.
+    pub(in crate::operations) action: Box<dyn Fn(NewVolume) -> Action + Send + Sync + 'a>,
+}
+
+/// Places new volumes, and creates all of them or none.
 pub(in crate::operations) async fn place(
     ctx: &Context,
-    (name, spec): (&str, &StoredVolumeSpec),
-    needs: &Needs<'_>,
-    action: &(dyn Fn(NewVolume) -> Action + Sync),
+    all: &[Wanted<'_>],
     options: Options,
 ) -> Result<Done> {
+    let names: &Vec<String> = &all.iter().map(|one| one.name.clone()).collect();
     let running = run(ctx, options, |attempt| {
         Box::pin(async move {
-            let (new, placement) = draft(attempt.view().await?, name, spec, needs).await?;
-            let steps = describe(&new);
-            Ok(Draft::new(action(new), steps).placed(placement))
+            let (view, mut parts, mut verdicts) = (attempt.view().await?, Vec::new(), None);
+            group::require_all_or_none(view, names).await?;
+            for one in all {
+                let (new, placement) = draft(view, &one.name, &one.spec, &one.needs).await?;
+                view.reserve(&new, one.needs.data_bytes);
+                verdicts.get_or_insert(placement);
+                let steps = describe(&new);
+                parts.push(((one.action)(new), steps));
+            }
+            Ok(Draft::of_creations(parts).placed(verdicts.unwrap_or_default()))
         })
     });
     let done = running.await?;
-    if matches!(done, Done::Applied(Outcome::Created)) {
-        crate::operations::expendable::wait_for_room(ctx, name).await;
+    if matches!(done, Done::Applied(Outcome::Created | Outcome::Changed)) {
+        for name in names {
+            crate::operations::expendable::wait_for_room(ctx, name).await;
+        }
     }
     Ok(done)
 }
@@ -181,7 +204,7 @@ async fn draft(
     view: &mut ReadView,
     name: &str,
     spec: &StoredVolumeSpec,
-    needs: &Needs<'_>,
+    needs: &Needs,
 ) -> Result<(NewVolume, Vec<PlacementVerdict>)> {
     crate::operations::lookup::require_unreserved(view, name).await?;
     let class = class_of(view, spec).await?;

@@ -3,16 +3,13 @@
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use stor_api::objects::Page;
-use stor_cluster::cluster::Context;
 use stor_cluster::operations::backups::backup::{self, Address, Shelf};
 use stor_cluster::operations::backups::backup_deletion;
 use stor_decisions::status;
 
 use crate::auth::authorize::Authorized;
-use crate::extract::{List, Params, PathParams};
-use crate::handlers::backups::volume_backups::{
-    BackupPath, JobParams, address, query, require_admin_for_catalogue, respond, show,
-};
+use crate::extract::{List, PathParams};
+use crate::handlers::backups::volume_backups::{OnBackup, query, require_admin_for_catalogue, respond, show};
 use crate::response::{HandlerResult, applied};
 
 fn in_trash(address: Address<'_>) -> Address<'_> {
@@ -34,26 +31,17 @@ pub(super) async fn list(List(ctx, list): List, PathParams(remote): PathParams<S
     .into_response())
 }
 
-pub(super) async fn undelete(
-    Extension(ctx): Extension<Context>,
-    PathParams(path): PathParams<BackupPath>,
-    Params(params): Params<JobParams>,
-) -> HandlerResult {
-    let address = address(&path, params.tenant.as_deref());
-    applied(backup_deletion::undelete(&ctx, in_trash(address), params.options()).await?)?;
-    show(&ctx, address).await
+pub(super) async fn undelete(request: OnBackup) -> HandlerResult {
+    let (ctx, address) = (&request.ctx, request.address());
+    applied(backup_deletion::undelete(ctx, in_trash(address), request.options).await?)?;
+    show(ctx, address).await
 }
 
-pub(super) async fn purge(
-    Extension(ctx): Extension<Context>,
-    Extension(caller): Extension<Authorized>,
-    PathParams(path): PathParams<BackupPath>,
-    Params(params): Params<JobParams>,
-) -> HandlerResult {
-    let address = in_trash(address(&path, params.tenant.as_deref()));
+pub(super) async fn purge(Extension(caller): Extension<Authorized>, request: OnBackup) -> HandlerResult {
+    let (ctx, address) = (&request.ctx, in_trash(request.address()));
     require_admin_for_catalogue(address.volume, caller)?;
     Ok(respond(
-        &ctx,
-        backup_deletion::delete(&ctx, address, params.options()).await?,
+        ctx,
+        backup_deletion::delete(ctx, address, request.options).await?,
     ))
 }

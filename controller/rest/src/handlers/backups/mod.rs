@@ -43,6 +43,20 @@ routes! { routes() -> ();
         /// Only the chunks that differ are downloaded. The volume cannot be attached until a restore or a rollback completes.
         backups_restore_into: POST "remotes/{remote}/backups/{volume}/{name}/restore-into" [Operator, Tenant] volume_backups::restore_into
             -> 202 BackupJob | 200 BackupJob = "The job already exists";
+        /// Create a volume from each backup of this one's instant, or from none of them.
+        ///
+        /// The name must be that of this backup's volume, with or without a suffix. The other volumes get the same suffix.
+        backups_restore_group: POST "remotes/{remote}/backups/{volume}/{name}/restore-group" [Operator, Tenant]
+            volume_backups::restore_group -> 202 Page<BackupJob>;
+        /// Restore each backup of this one's instant into an existing, detached volume, or none of them.
+        ///
+        /// If the request names the volume that was backed up, every backup goes into its own volume. Otherwise the
+        /// volumes are found by the suffix of that name.
+        backups_restore_group_into: POST "remotes/{remote}/backups/{volume}/{name}/restore-group-into" [Operator, Tenant]
+            volume_backups::restore_group_into -> 202 Page<BackupJob>;
+        /// Pin or unpin a backup. No cluster prunes or deletes a pinned one, and it takes no place in the retention of its
+        /// schedule.
+        backups_pin: PUT "remotes/{remote}/backups/{volume}/{name}/pin" [Operator] volume_backups::pin -> 200 Backup;
         /// List the unfinished and the recent backup jobs, oldest first.
         backups_jobs: GET "backup-jobs" [Viewer, Tenant] volume_backups::jobs -> 200 Page<BackupJob>;
         /// Get a backup job.

@@ -1,10 +1,12 @@
 //! Handlers for the backups in a remote, and for backup jobs.
 
+use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
-use axum::response::IntoResponse;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{BackupJob, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreSpec};
+use stor_api::objects::{BackupJob, BackupPin, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreSpec};
 use stor_backup::Query;
 use stor_catalogue::api_token::Role;
 use stor_catalogue::outcome::Kind;
@@ -12,13 +14,15 @@ use stor_catalogue::{Action, Outcome, backup as rows};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Options;
 use stor_cluster::operations::backups::backup::{self, Address, Queued, Shelf};
-use stor_cluster::operations::{backups::backup_deletion, backups::restore_in_place};
+use stor_cluster::operations::backups::{backup_deletion, pin, restore, restore_in_place};
+use stor_cluster::operations::group::Scope;
 use stor_decisions::status;
 
 use crate::auth::authorize::{Authorized, Requirement};
 use crate::extract::{Body, Change, List, ListParams, Named, Params, PathParams, flag};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, dry_run, page};
+use crate::response::{HandlerResult, applied, change, dry_run, page};
+use crate::routes::content::{Description, Input};
 
 /// The remote, the volume name and the backup name.
 pub(in crate::handlers) type BackupPath = (String, String, String);
@@ -37,22 +41,55 @@ pub(in crate::handlers) struct OwnerParams {
 #[derive(Clone, Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub(in crate::handlers) struct JobParams {
+struct JobParams {
     /// The tenant that owns the backup. Needed only if several have one with these names.
     #[param(required = false)]
-    pub(in crate::handlers) tenant: Option<String>,
+    tenant: Option<String>,
     /// Change nothing, and return a Plan of what would happen.
     #[serde(default, deserialize_with = "flag")]
     #[param(value_type = bool, required = false)]
     dry_run: bool,
 }
 
-impl JobParams {
-    pub(in crate::handlers) fn options(&self) -> Options {
-        Options {
-            dry_run: self.dry_run,
+/// A request that changes one backup, or starts a job on it.
+pub(in crate::handlers) struct OnBackup {
+    pub(super) ctx: Context,
+    pub(super) options: Options,
+    path: BackupPath,
+    tenant: Option<String>,
+}
+
+impl OnBackup {
+    pub(super) fn address(&self) -> Address<'_> {
+        address(&self.path, self.tenant.as_deref())
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for OnBackup {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
+        let (Extension(ctx), PathParams(path), Params(JobParams { tenant, dry_run })) =
+            <(Extension<Context>, PathParams<BackupPath>, Params<JobParams>)>::from_request_parts(
+                parts, state,
+            )
+            .await?;
+        let options = Options {
+            dry_run,
             force: false,
-        }
+        };
+        Ok(Self {
+            ctx,
+            options,
+            path,
+            tenant,
+        })
+    }
+}
+
+impl Input for OnBackup {
+    fn describe(description: &mut Description<'_>) {
+        Params::<JobParams>::describe(description);
     }
 }
 
@@ -80,17 +117,15 @@ pub(in crate::handlers) fn require_admin_for_catalogue(
     Ok(())
 }
 
-pub(in crate::handlers) fn respond(ctx: &Context, queued: Queued) -> axum::response::Response {
+pub(in crate::handlers) fn respond(ctx: &Context, queued: Queued) -> Response {
+    let describe = |job| status::backup::job(job, &ctx.cluster().observed.snapshot(), ctx.tenant());
     match queued {
         Queued::Planned(planned) => dry_run(&planned),
-        Queued::Job(job, outcome) => {
-            let code = if outcome == Outcome::Unchanged {
-                StatusCode::OK
-            } else {
-                StatusCode::ACCEPTED
-            };
-            let job = status::backup::job(*job, &ctx.cluster().observed.snapshot(), ctx.tenant());
-            (code, Json(job)).into_response()
+        Queued::Job(job, Outcome::Unchanged) => Json(describe(*job)).into_response(),
+        Queued::Job(job, _) => (StatusCode::ACCEPTED, Json(describe(*job))).into_response(),
+        Queued::Group(jobs) => {
+            let page = Page::of(jobs.into_iter().map(describe).collect());
+            (StatusCode::ACCEPTED, Json(page)).into_response()
         }
     }
 }
@@ -143,54 +178,63 @@ pub(in crate::handlers) async fn show(ctx: &Context, address: Address<'_>) -> Ha
     Ok(Json(status::backup::backup(address.remote, entry, &damaged)).into_response())
 }
 
-pub(super) async fn delete(
-    Extension(ctx): Extension<Context>,
-    Extension(caller): Extension<Authorized>,
-    PathParams(path): PathParams<BackupPath>,
-    Params(params): Params<JobParams>,
-) -> HandlerResult {
-    let address = address(&path, params.tenant.as_deref());
+pub(super) async fn delete(Extension(caller): Extension<Authorized>, request: OnBackup) -> HandlerResult {
+    let (ctx, address) = (&request.ctx, request.address());
     require_admin_for_catalogue(address.volume, caller)?;
     Ok(respond(
-        &ctx,
-        backup_deletion::delete(&ctx, address, params.options()).await?,
+        ctx,
+        backup_deletion::delete(ctx, address, request.options).await?,
     ))
 }
 
-pub(super) async fn verify(
-    Extension(ctx): Extension<Context>,
-    PathParams(path): PathParams<BackupPath>,
-    Params(params): Params<JobParams>,
-) -> HandlerResult {
-    let address = address(&path, params.tenant.as_deref());
-    Ok(respond(
-        &ctx,
-        backup::verify(&ctx, address, params.options()).await?,
-    ))
+pub(super) async fn verify(request: OnBackup) -> HandlerResult {
+    let queued = backup::verify(&request.ctx, request.address(), request.options);
+    Ok(respond(&request.ctx, queued.await?))
 }
 
-pub(super) async fn restore(
-    Extension(ctx): Extension<Context>,
-    PathParams(path): PathParams<BackupPath>,
-    Params(params): Params<JobParams>,
-    Body(request): Body<RestoreSpec>,
-) -> HandlerResult {
-    let address = address(&path, params.tenant.as_deref());
-    Ok(respond(
-        &ctx,
-        backup::restore(&ctx, address, request, params.options()).await?,
-    ))
+pub(super) async fn restore(request: OnBackup, Body(spec): Body<RestoreSpec>) -> HandlerResult {
+    let queued = restore::restore(
+        &request.ctx,
+        (request.address(), Scope::One),
+        spec,
+        request.options,
+    );
+    Ok(respond(&request.ctx, queued.await?))
 }
 
-pub(super) async fn restore_into(
-    Extension(ctx): Extension<Context>,
-    PathParams(path): PathParams<BackupPath>,
-    Params(params): Params<JobParams>,
-    Body(into): Body<RestoreInto>,
+pub(super) async fn restore_group(request: OnBackup, Body(spec): Body<RestoreSpec>) -> HandlerResult {
+    let queued = restore::restore(
+        &request.ctx,
+        (request.address(), Scope::Group),
+        spec,
+        request.options,
+    );
+    Ok(respond(&request.ctx, queued.await?))
+}
+
+pub(super) async fn restore_into(request: OnBackup, Body(into): Body<RestoreInto>) -> HandlerResult {
+    let source = (request.address(), Scope::One);
+    let queued = restore_in_place::restore(&request.ctx, source, &into.volume, request.options);
+    Ok(respond(&request.ctx, queued.await?))
+}
+
+pub(super) async fn restore_group_into(request: OnBackup, Body(into): Body<RestoreInto>) -> HandlerResult {
+    let source = (request.address(), Scope::Group);
+    let queued = restore_in_place::restore(&request.ctx, source, &into.volume, request.options);
+    Ok(respond(&request.ctx, queued.await?))
+}
+
+pub(super) async fn pin(
+    Extension(caller): Extension<Authorized>,
+    request: OnBackup,
+    Body(wanted): Body<BackupPin>,
 ) -> HandlerResult {
-    let address = address(&path, params.tenant.as_deref());
-    let queued = restore_in_place::restore(&ctx, address, &into.volume, params.options()).await?;
-    Ok(respond(&ctx, queued))
+    let (ctx, address) = (&request.ctx, request.address());
+    require_admin_for_catalogue(address.volume, caller)?;
+    let scope = if wanted.group { Scope::Group } else { Scope::One };
+    let (done, address) = pin::set(ctx, (address, scope), wanted.pinned, request.options).await?;
+    applied(done)?;
+    show(ctx, address).await
 }
 
 pub(super) async fn jobs(List(ctx, list): List) -> HandlerResult {

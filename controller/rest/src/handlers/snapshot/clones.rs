@@ -5,6 +5,7 @@ use stor_api::name;
 use stor_api::objects::RestoreSpec;
 use stor_catalogue::mirror;
 use stor_catalogue::snapshot::{CloneSpec, CloneVolume, NewSnapshot};
+use stor_cluster::operations::group::Scope;
 use stor_cluster::operations::lookup::{class_of, require_unlocked, require_volume};
 use stor_cluster::operations::snapshots::restore::{clone, restore, volume_spec};
 use stor_cluster::operations::volumes::ceiling::check_class;
@@ -46,7 +47,11 @@ pub(super) async fn create(
                 )
                 .remedy("wait until `storctl mirror list` shows the state standby")
             })?;
-        applied(restore(&ctx, &volume, &point.name, spec, options).await?)?;
+        applied(
+            restore(&ctx, (&volume, &point.name, Scope::One), spec, options)
+                .await?
+                .0,
+        )?;
         let response = show_snapshot(&ctx, &volume, &point.name, StatusCode::ACCEPTED).await;
         return Ok(response.unwrap_or_else(|_| no_content()));
     }

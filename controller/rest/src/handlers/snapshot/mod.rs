@@ -25,6 +25,9 @@ routes! { routes() -> ();
         /// In place of a snapshot, the request can name one of the contents that the volume lists as `overwritten`.
         snapshots_rollback: POST "snapshots/{volume}/{name}/rollback" [Operator, Tenant] rollback::begin
             -> 202 Volume = "The rollback has finished when the volume leaves the state creating";
+        /// Roll the volumes of all snapshots that were taken with this one back, or none of them.
+        snapshots_rollback_group: POST "snapshots/{volume}/{name}/rollback-group" [Operator, Tenant] rollback::begin_group
+            -> 202 Page<Volume> = "The rollback has finished when the volumes leave the state creating";
         /// Cancel a rollback in progress and return the volume to its previous state. A finished rollback is undone
         /// by a rollback to the overwritten content.
         snapshots_rollback_undo: DELETE "snapshots/{volume}/{name}/rollback" [Operator, Tenant] rollback::undo
@@ -39,6 +42,11 @@ routes! { routes() -> ();
         /// the snapshot nor its source volume.
         snapshots_restore: POST "snapshots/{volume}/{name}/restore" [Operator, Tenant] snapshot_restore::restore
             -> 201 Volume | 200 Volume = "The volume already exists";
+        /// Create a volume from each snapshot that was taken with this one, or from none of them.
+        ///
+        /// The name must be that of this snapshot's volume with a suffix. The other volumes get the same suffix.
+        snapshots_restore_group: POST "snapshots/{volume}/{name}/restore-group" [Operator, Tenant] snapshot_restore::restore_group
+            -> 202 Page<Volume> = "The restore has finished when the volumes leave the state creating";
         /// List snapshots, sorted by volume and then in request order. With `volume`, lists only that volume's
         /// snapshots.
         snapshots_list: GET "snapshots" [Viewer, Tenant] snapshots::list -> 200 Page<Snapshot>;

@@ -1,10 +1,11 @@
-//! Handler for restoring a snapshot to a new volume.
+//! Handlers for restoring snapshots to new volumes.
 
 use stor_api::objects::RestoreSpec;
+use stor_cluster::operations::group::Scope;
 use stor_cluster::operations::snapshots::restore;
 
 use crate::extract::{Body, Change};
-use crate::handlers::volume::volumes::show_volume;
+use crate::handlers::volume::volumes::{show_volume, show_volumes};
 use crate::response::{HandlerResult, applied, created};
 
 pub(super) async fn restore(
@@ -12,6 +13,15 @@ pub(super) async fn restore(
     Body(request): Body<RestoreSpec>,
 ) -> HandlerResult {
     let new = request.name.clone();
-    let result = restore::restore(&ctx, &volume, &name, request, options).await?;
+    let (result, _) = restore::restore(&ctx, (&volume, &name, Scope::One), request, options).await?;
     show_volume(&ctx, &new, created(&applied(result)?)).await
+}
+
+pub(super) async fn restore_group(
+    Change(ctx, (volume, name), options, _): Change<(String, String)>,
+    Body(request): Body<RestoreSpec>,
+) -> HandlerResult {
+    let (done, names) = restore::restore(&ctx, (&volume, &name, Scope::Group), request, options).await?;
+    applied(done)?;
+    show_volumes(&ctx, &names).await
 }

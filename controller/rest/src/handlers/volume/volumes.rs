@@ -1,8 +1,10 @@
 //! Handlers for creating and reading volumes and their replicas.
 
+use axum::Json;
 use axum::http::StatusCode;
+use axum::response::IntoResponse;
 use jiff::Timestamp;
-use stor_api::objects::{Replica, Volume, VolumeSpec};
+use stor_api::objects::{Page, Replica, Volume, VolumeSpec};
 use stor_catalogue::volume::{self, VolumeFilter};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::lookup::require_volume;
@@ -75,6 +77,17 @@ pub(in crate::handlers) async fn show_volume(ctx: &Context, name: &str, status: 
         row.row.revision,
         &coverage.details(&row, &view.observations),
     ))
+}
+
+/// Responds with the volumes on which a change has begun.
+pub(in crate::handlers) async fn show_volumes(ctx: &Context, names: &[String]) -> HandlerResult {
+    let (mut view, mut rows) = (ctx.read_view().await?, Vec::new());
+    for name in names {
+        rows.push(require_volume(&mut view, name).await?);
+    }
+    let coverage = Coverage::load(&mut view, ctx.tenant(), &rows).await?;
+    let items = rows.iter().map(|row| coverage.details(row, &view.observations));
+    Ok((StatusCode::ACCEPTED, Json(Page::of(items.collect()))).into_response())
 }
 
 pub(super) async fn replicas_of(
