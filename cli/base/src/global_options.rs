@@ -62,7 +62,7 @@ pub struct Global {
     /// Disable colours, as NO_COLOR does
     #[arg(long, global = true)]
     pub no_color: bool,
-    /// Time limit for the whole command
+    /// Time limit for the command; backup jobs and mirrors are awaited for longer
     #[arg(long, global = true, value_parser = parse::duration, default_value = "2m", value_name = "TIME")]
     pub timeout: Duration,
     /// Show what would be done, and change nothing

@@ -16,6 +16,14 @@ pub(crate) fn existing(name: &str, volume: Option<Volume>) -> GoalState<Volume> 
     }
 }
 
+/// The replicas that remain when the running moves and removals have ended.
+pub fn staying(volume: &Volume) -> Vec<&Replica> {
+    let active = || volume.replicas.iter().filter(|replica| !replica.leaving);
+    active()
+        .filter(|old| !active().any(|new| new.replaces == Some(old.id)))
+        .collect()
+}
+
 /// A new volume can be attached.
 pub fn created(name: &str, volume: Option<Volume>) -> GoalState<Volume> {
     existing(name, volume).and_then(|volume| match volume.state {

@@ -12,6 +12,7 @@ mod empty_storage;
 mod invalid_lines;
 mod invalid_requests;
 mod refused;
+mod repeated;
 mod ways_out;
 
 use stor_api::client::Filter;

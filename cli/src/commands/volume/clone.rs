@@ -54,11 +54,16 @@ pub(super) async fn warn_of_loss(context: &Context, name: &str) {
 
 /// Formats the result message for a volume created from a snapshot, a backup or another volume.
 pub(crate) fn created_from_message(volume: &Volume, source: &str, done: bool) -> String {
-    let nodes: Vec<&str> = volume.replicas.iter().map(|r| r.node.as_str()).collect();
+    let replicas = stor_client::volume::staying(volume);
+    let nodes: Vec<&str> = replicas.iter().map(|one| one.node.as_str()).collect();
     let (name, size) = (&volume.name, size::format(volume.size_bytes));
     let outcome = if done { "created" } else { "is being created" };
+    let rest = match replicas.iter().filter(|one| done && !one.in_sync).count() {
+        0 => String::new(),
+        count => format!("; {count} of these replicas still get their data in the background"),
+    };
     format!(
-        "volume {name} {outcome} from {source}: {size} on {}\n",
+        "volume {name} {outcome} from {source}: {size} on {}{rest}\n",
         nodes.join(", ")
     )
 }

@@ -241,7 +241,7 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
         label for=(name) { (label) @if !is_required { span.muted { " (optional)" } } }
         @if let Some(choices) = choices {
             select id=(name) name=(name) required[is_required] {
-                option value="" { (hint) }
+                option value="" { (hint) @if choices.iter().any(|choice| choice == hint) { " (default)" } }
                 // Without its option, a current value that is no longer offered would be reset.
                 @if !value.is_empty() && !choices.iter().any(|choice| choice == value) { option selected { (value) } }
                 @for choice in choices { option selected[choice == value] { (choice) } }

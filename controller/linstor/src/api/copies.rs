@@ -9,12 +9,13 @@ use stor_api::calls;
 use stor_api::objects::{self, RestoreSpec};
 use stor_client::goal::{GoalState, Poller, Unmet};
 use stor_client::volume::Cloning;
+use stor_client::volume::staying;
 
 use super::definitions::{discard, insert, new_record};
 use super::volume_definitions::refuse_encryption;
 use crate::client::{Client, unmet};
 use crate::input::{Input, Number};
-use crate::model::definition::{Definition, DefinitionRecord, staying};
+use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::filter::{Filter, check_layers};
 use crate::model::group::Group;
 use crate::model::node::Node;

@@ -3,11 +3,12 @@
 use serde::Deserialize;
 use stor_api::calls;
 use stor_api::objects::{Volume, VolumeChange};
+use stor_client::volume::staying;
 
 use super::{check_volume_number, volume_definitions};
 use crate::client::Client;
 use crate::input::{Flag, Input, Number, stor_name};
-use crate::model::definition::{Definition, DefinitionRecord, staying};
+use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::filter::{Filter, check_layers};
 use crate::model::group::{DEFAULT_GROUP, Group};
 use crate::model::uuid;

@@ -4,11 +4,12 @@ use serde::Deserialize;
 use stor_api::calls;
 use stor_api::objects::{ClassChange, ClassSpec};
 use stor_client::transport::Transport as _;
+use stor_client::volume::staying;
 
 use super::check_volume_number;
 use crate::client::Client;
 use crate::input::{Input, Names, Number, stor_name};
-use crate::model::definition::{Definition, staying};
+use crate::model::definition::Definition;
 use crate::model::filter::Filter;
 use crate::model::group::{Group, GroupRecord};
 use crate::operations::placement::{SECTOR_SIZE, Target, place, set_replica_count};

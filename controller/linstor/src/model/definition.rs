@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use stor_api::objects::{Replica, Volume, VolumeState};
+use stor_api::objects::{Volume, VolumeState};
 use stor_api::reads::{self, Filter};
 use stor_client::transport::Transport as _;
 
@@ -75,14 +75,6 @@ pub(crate) fn not_found(name: &str) -> Error {
         format!("resource definition {name} does not exist"),
     )
     .remedy("list the definitions with `linstor resource-definition list`")
-}
-
-/// The replicas that are not being removed or replaced.
-pub(crate) fn staying(volume: &Volume) -> Vec<&Replica> {
-    let active = || volume.replicas.iter().filter(|replica| !replica.leaving);
-    active()
-        .filter(|old| !active().any(|new| new.replaces == Some(old.id)))
-        .collect()
 }
 
 impl Definition {

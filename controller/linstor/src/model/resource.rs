@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
 use stor_api::objects::{Attachment, AttachmentState, Replica, ReplicaState, Volume, VolumeState};
+use stor_client::volume::staying;
 
-use super::definition::{Definition, ResourceRecord, drbd_definition, drbd_volume_definition, staying};
+use super::definition::{Definition, ResourceRecord, drbd_definition, drbd_volume_definition};
 use super::inventory::Inventory;
 use super::pool::{DISKLESS_POOL, Pool};
 use super::{flags, milliseconds, uuid};

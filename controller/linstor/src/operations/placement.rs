@@ -11,11 +11,12 @@ use stor_api::reads;
 use stor_client::goal::Poller;
 use stor_client::transport::Transport as _;
 use stor_client::volume;
+use stor_client::volume::staying;
 
 use super::WORK_TIMEOUT;
 use crate::client::{Client, MAX_ATTEMPTS, unmet};
 use crate::input::stor_name;
-use crate::model::definition::{Definition, DefinitionRecord, staying};
+use crate::model::definition::{Definition, DefinitionRecord};
 use crate::model::filter::{Filter, Rules, replica_count};
 use crate::model::group::Group;
 use crate::properties::POOL;

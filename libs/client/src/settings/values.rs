@@ -92,6 +92,10 @@ impl Values {
 
     /// Whether a field has a value other than its default.
     pub fn has(&self, name: &str) -> bool {
+        // The backups of volumes are verified by default, so 0 is a choice.
+        if name == "verify_every" && self.has("remote") && !self.has("catalogue") {
+            return self.values.contains_key(name);
+        }
         let is_default = |field: &Setting| field.name == name && field.default_value() == *self.get(name);
         self.values.contains_key(name) && !self.kind.settings().iter().any(is_default)
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::ValueHint;
 use futures_util::{StreamExt as _, stream};
 use stor_api::client::Error;
-use stor_api::objects::VolumeState;
+use stor_api::objects::{Volume, VolumeState};
 use stor_api::transfer::{
     ContentChecksum, ImportRequest, ImportSummary, NAME_BUSY, Transfer, TransferState, data_runs, volume_size,
 };
@@ -69,8 +69,32 @@ struct Contents {
     encrypted: Option<ContentChecksum>,
 }
 
+/// Fails unless an import with these options can have made the volume. The image is not compared.
+async fn require_match(
+    context: &Context,
+    volume: &Volume,
+    args: ImportArgs,
+    key_file: Option<&KeyFile>,
+) -> Result<(), Failure> {
+    if volume.blank {
+        let title = format!(
+            "volume {} already exists, and holds no imported data",
+            volume.name
+        );
+        return Err(Failure::new(Exit::Conflict, title).help("choose another name, or delete it"));
+    }
+    let size = args.size.map_or(volume.size_bytes, |size| size.bytes);
+    let mut spec = args.placement.request(args.name, size)?;
+    spec.sector_size.get_or_insert(volume.sector_size);
+    if let Some(key_file) = key_file {
+        spec.wrapped_key = Some(key_file.wrap(&DataKey::generate()?)?);
+    }
+    context.client.send(calls::create_volume(&spec).dry_run()).await?;
+    Ok(())
+}
+
 pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
-    let name = &args.name;
+    let name = &args.name.clone();
     let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
     // Fail before a pipe is consumed or an image is converted.
     match context.client.volume(name).await {
@@ -79,6 +103,7 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
                 .if_exists
                 .of_copy()
                 .check(&format!("volume {name}"), Some(&volume.created))?;
+            require_match(context, &volume, args, key_file.as_ref()).await?;
             return context.out.created([existing], &volume, |_| String::new());
         }
         Ok(_) | Err(Error::NotFound { .. }) => {}

@@ -282,9 +282,12 @@ fn attach_steps(row: &Volume, attach: &Attach) -> Vec<String> {
     let (name, mut steps) = (&row.name, Vec::new());
     let previous_owner = row.row.owner.as_ref().filter(|owner| **owner != attach.node);
     if let Some(owner) = previous_owner.filter(|_| !row.accepts_secondary(attach)) {
-        steps.push(format!(
-            "force-detach volume {name} from node {owner} and fence its engine"
-        ));
+        steps.push(match &row.attachment {
+            Some(one) if one.purpose == Purpose::Maintenance => {
+                format!("interrupt the maintenance of volume {name}")
+            }
+            _ => format!("force-detach volume {name} from node {owner} and fence its engine"),
+        });
     }
     steps.push(format!(
         "attach volume {name} on node {} with transport {}",
