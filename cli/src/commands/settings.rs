@@ -59,6 +59,15 @@ impl<T: Object, const IS_NEW: bool> Settings<T, IS_NEW> {
         found.map(|(_, value)| value)
     }
 
+    /// A setting for which the command line gives another value than `present` has.
+    pub(crate) fn other_than(&self, present: &Values) -> Option<&'static str> {
+        let differs = |(setting, value): &&(&Setting, Value)| match (value, present.get(setting.name)) {
+            (Value::Array(given), Value::Array(items)) => given.iter().any(|one| !items.contains(one)),
+            (given, present) => given != present,
+        };
+        self.given.iter().find(differs).map(|(setting, _)| setting.name)
+    }
+
     /// The requests that give the object `name` these settings.
     pub(crate) fn requests(&self, name: &str, current: Option<&Values>) -> Vec<Request> {
         // Limits are sent together, so the others are repeated. A property that is not given stays.

@@ -133,6 +133,14 @@ fn no_committed_change_is_reported_as_not_done() -> anyhow::Result<()> {
 
         let mut problems = Vec::new();
         for line in fs::read_to_string(COMMANDS)?.lines() {
+            // A run names its backups after the time.
+            let mut line = line.to_owned();
+            if line.contains("{group}") {
+                line = line.replace(
+                    "{group}",
+                    cluster.storctl_line("backup list --volume m -o name")?.trim(),
+                );
+            }
             let output = Command::new(cluster.program("storctl"))
                 .args(line.replace("{dir}", &dir.to_string_lossy()).split(' '))
                 .args(["--yes", "--timeout", &format!("{}s", wait::LONG.as_secs())])

@@ -1,7 +1,7 @@
 //! The options that the commands which create a volume have in common.
 
 use stor_api::objects::{RestoreSpec, VolumeSpec};
-use stor_client::settings::Kind;
+use stor_client::settings::{Kind, Values};
 
 use crate::commands::settings::{NewSettings, Object};
 use crate::error::Failure;
@@ -41,6 +41,11 @@ pub(super) struct PlacementArgs {
 }
 
 impl PlacementArgs {
+    /// A setting for which the options give another value than `present` has.
+    pub(super) fn other_than(&self, present: &Values) -> Option<&'static str> {
+        self.rules.other_than(present).or(self.own.other_than(present))
+    }
+
     /// The request for a volume with these options.
     pub(super) fn request(self, name: String, size_bytes: u64) -> Result<VolumeSpec, Failure> {
         let near = parse::properties(self.near)?;

@@ -11,6 +11,7 @@ use stor_api::transfer::{
     ContentChecksum, ImportRequest, ImportSummary, NAME_BUSY, Transfer, TransferState, data_runs, volume_size,
 };
 use stor_api::{calls, size};
+use stor_client::settings::{Kind, Values};
 use stor_encryption::{Cipher, DataKey};
 use stor_input::disk_image;
 use tokio::sync::mpsc;
@@ -70,31 +71,26 @@ struct Contents {
 }
 
 /// Fails unless an import with these options can have made the volume. The image is not compared.
-async fn require_match(
-    context: &Context,
-    volume: &Volume,
-    args: ImportArgs,
-    key_file: Option<&KeyFile>,
-) -> Result<(), Failure> {
-    if volume.blank {
-        let title = format!(
-            "volume {} already exists, and holds no imported data",
-            volume.name
-        );
-        return Err(Failure::new(Exit::Conflict, title).help("choose another name, or delete it"));
-    }
-    let size = args.size.map_or(volume.size_bytes, |size| size.bytes);
-    let mut spec = args.placement.request(args.name, size)?;
-    spec.sector_size.get_or_insert(volume.sector_size);
-    if let Some(key_file) = key_file {
-        spec.wrapped_key = Some(key_file.wrap(&DataKey::generate()?)?);
-    }
-    context.client.send(calls::create_volume(&spec).dry_run()).await?;
-    Ok(())
+fn require_match(volume: &Volume, args: &ImportArgs) -> Result<(), Failure> {
+    let present = Values::of(Kind::Volume, &serde_json::json!(volume));
+    let setting = args.placement.other_than(&present);
+    let setting = setting
+        .or(args
+            .size
+            .filter(|size| size.bytes > volume.size_bytes)
+            .map(|_| "size"))
+        .or((args.encrypt != volume.encrypted).then_some("encrypted"));
+    let difference = match setting {
+        Some(name) => format!("its setting {name} differs"),
+        None if volume.blank => "it holds no imported data".to_owned(),
+        None => return Ok(()),
+    };
+    let title = format!("volume {} already exists: {difference}", volume.name);
+    Err(Failure::new(Exit::Conflict, title).help("choose another name"))
 }
 
 pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
-    let name = &args.name.clone();
+    let name = &args.name;
     let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
     // Fail before a pipe is consumed or an image is converted.
     match context.client.volume(name).await {
@@ -103,7 +99,7 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
                 .if_exists
                 .of_copy()
                 .check(&format!("volume {name}"), Some(&volume.created))?;
-            require_match(context, &volume, args, key_file.as_ref()).await?;
+            require_match(&volume, &args)?;
             return context.out.created([existing], &volume, |_| String::new());
         }
         Ok(_) | Err(Error::NotFound { .. }) => {}
