@@ -5,7 +5,7 @@ use stor_client::settings::Kind::{Remote, Volume};
 
 use super::definition::{Action, DEFAULTS, Then};
 use super::field::Kind::{NameFrom, Pem, Query, Repeat, Secret, Switch, Text, YesNo};
-use super::field::{Field, fixed, optional, required, setting};
+use super::field::{Field, fixed, optional, required, setting, with_placement};
 
 const ON_BACKUPS: Action = Action {
     page: "/ui/backups",
@@ -42,15 +42,8 @@ const RESTORE: Action = Action {
     operation: "backups_restore",
     names: &["{remote}", "{volume}", "{backup}"],
     command: "backup restore {volume}@{backup} --remote {remote}",
-    fields: &[
+    fields: with_placement![
         required("name", "Name of the new volume", Text, "--as", "db1-restored"),
-        setting(Volume, "class"),
-        setting(Volume, "replicas"),
-        setting(Volume, "min_in_sync"),
-        setting(Volume, "pool"),
-        setting(Volume, "tags"),
-        setting(Volume, "spread"),
-        setting(Volume, "together"),
         OWNER,
     ],
     ..BACKUP_JOB

@@ -122,6 +122,23 @@ pub(super) const fn setting(of: settings::Kind, name: &str) -> Field {
     of_setting(of.setting(name))
 }
 
+/// The given fields, and then the settings that a clone or a restored volume can be given.
+macro_rules! with_placement {
+    ($($field:expr),+ $(,)?) => {
+        &[
+            $($field,)+
+            setting(Volume, "class"),
+            setting(Volume, "replicas"),
+            setting(Volume, "min_in_sync"),
+            setting(Volume, "pool"),
+            setting(Volume, "tags"),
+            setting(Volume, "spread"),
+            setting(Volume, "together"),
+        ]
+    };
+}
+pub(super) use with_placement;
+
 /// Whether the form that creates an object has the setting.
 const fn is_in_form(setting: &Setting) -> bool {
     !setting.label.is_empty() && !matches!(setting.rule, Rule::Later)

@@ -6,23 +6,14 @@ use stor_client::settings::Kind::Volume;
 
 use super::definition::{Action, DEFAULTS, Then};
 use super::field::Kind::{NameFrom, Number, OneOf, QuerySwitch, Switch, Text};
-use super::field::{Field, fixed, form, form_len, optional, required, setting};
+use super::field::{Field, fixed, form, form_len, optional, required, setting, with_placement};
 
 const ON_VOLUME: Action = Action {
     page: "/ui/volumes/{volume}",
     ..DEFAULTS
 };
 const NEW_NAME: Field = required("name", "Name of the new volume", Text, "", "db1-copy");
-const COPY: &[Field] = &[
-    NEW_NAME,
-    setting(Volume, "class"),
-    setting(Volume, "replicas"),
-    setting(Volume, "min_in_sync"),
-    setting(Volume, "pool"),
-    setting(Volume, "tags"),
-    setting(Volume, "spread"),
-    setting(Volume, "together"),
-];
+const COPY: &[Field] = with_placement![NEW_NAME];
 const RESTORE: Action = Action {
     id: "snapshot-restore",
     label: "Clone",
