@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::fingerprint::{self, Fingerprint};
 use super::identity::Identity;
-use super::lsblk::{Disk, Leftover};
+use super::lsblk::{CLAIMED, Disk, Leftover};
 use super::signature;
 
 /// Completes the description of a device. One that is claimed is not read, because it may hang.
@@ -13,7 +13,7 @@ pub(super) fn inspect(mut disk: Disk) -> Disk {
     let content = read_fingerprint(disk.path.as_ref());
     if disk.in_use.is_none() || disk.leftover.is_some() {
         match &content {
-            Ok(None) => disk.exclude("is used by the kernel".to_owned()),
+            Ok(None) => disk.exclude(CLAIMED.to_owned()),
             Err(error) => disk.exclude(format!("cannot be read: {error}")),
             // Every signature is in one of the sampled regions.
             Ok(Some(content)) if content.is_blank() => {}

@@ -76,6 +76,8 @@ pub enum Leftover {
 
 /// The `blkid` signature of an LVM physical volume.
 pub(in crate::pool) const LVM_SIGNATURE: &str = "LVM2_member";
+/// Why a disk is in use if something that `lsblk` does not show has opened it exclusively.
+pub(in crate::pool) const CLAIMED: &str = "is used by the kernel";
 /// What udev gives as the signature of one path to a multipath device.
 const MULTIPATH_SIGNATURE: &str = "mpath_member";
 

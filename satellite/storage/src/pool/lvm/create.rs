@@ -40,9 +40,17 @@ pub(super) fn create_if_requested(
     if thin.devices.is_empty() || !thin.create || opener.known_id.is_some() {
         return Ok(());
     }
-    let ownership = owner_tags(spec, opener);
+    new_disks::repeat_if_busy(|| create(store, thin, &owner_tags(spec, opener), disks))
+}
+
+fn create(
+    store: &ThinStore,
+    thin: &ThinSpec,
+    ownership: &[String],
+    disks: DiskOps<'_>,
+) -> Result<(), ThinError> {
     match report::group(&store.lvm, &store.group)? {
-        None => create_group(store, thin, &ownership, disks)?,
+        None => create_group(store, thin, ownership, disks)?,
         Some(group) if !ownership.iter().all(|tag| group.has(tag)) => {
             return Err(ThinError::GroupExists {
                 group: group.name.clone(),

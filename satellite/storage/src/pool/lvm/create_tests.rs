@@ -51,6 +51,19 @@ fn no_disk_is_wiped_until_all_are_validated() {
     assert_eq!(machine.state().first(), None);
 }
 
+#[test]
+fn disk_that_a_scan_claims_for_an_instant_is_taken() {
+    let create = |busy_change| {
+        let machine = Machine::new();
+        machine.inject_fault(busy_change, "busy");
+        create_and_claim(&machine.store(TIMEOUT), &thin(), &disk(None, None)).unwrap();
+        machine.state()
+    };
+    let undisturbed = create(0);
+    assert_eq!(create(1), undisturbed, "vgcreate");
+    assert_eq!(create(2), undisturbed, "lvcreate");
+}
+
 /// A wipe confirmation applies to one disk, and only to the contents it had at the time.
 #[test]
 fn only_confirmed_contents_are_wiped() {

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Stands for `lvm` in tests: keeps volume groups as directories below $0's own, prints what LVM prints, and dies or hangs
-# before or after the change that the file `trouble` names: "N before", "N after", "N hang".
+# before or after the change that the file `trouble` names: "N before", "N after", "N hang". With "N busy", it finds a disk claimed.
 #   vg/NAME/{tags,disks,areas,missing,beside,twice} · vg/NAME/lv/NAME/{tags,size,metadata,segment,pool,full} · pv/DISK (in LVM's hands, in no group:
 #   the size of its area for metadata)
 set -eu
@@ -96,6 +96,13 @@ when=""
 read -r at when < "$state/trouble" 2>/dev/null && [ "$at" = "$nth" ] || when=""
 [ "$when" = before ] && { echo "killed before" >&2; exit 9; }
 [ "$when" = hang ] && sleep 1000
+if [ "$when" = busy ]; then
+  case $command in
+    vgcreate|vgextend) echo "Can't open /dev/sdb exclusively.  Mounted filesystem?" >&2 ;;
+    *) echo "device-mapper: reload ioctl on  (254:0) failed: Device or resource busy" >&2 ;;
+  esac
+  exit 5
+fi
 set -- $names
 case $command in
   vgcreate|vgextend)

@@ -58,6 +58,15 @@ impl ThinStore {
         status: &ThinPoolStatus,
         disks: DiskOps<'_>,
     ) -> Result<(), ThinError> {
+        new_disks::repeat_if_busy(|| self.extend_once(extension, status, disks))
+    }
+
+    fn extend_once(
+        &self,
+        extension: &Extension,
+        status: &ThinPoolStatus,
+        disks: DiskOps<'_>,
+    ) -> Result<(), ThinError> {
         let before = self.current_pool()?;
         check_no_missing_disks(&before.group)?;
         let (known, mut new) = (self.members()?, extension.devices.clone());

@@ -52,6 +52,20 @@ fn interrupted_extension_is_completed() {
 }
 
 #[test]
+fn disk_that_a_scan_claims_for_an_instant_is_added() {
+    let extended = |busy_change| {
+        let (machine, store) = Machine::with_replica();
+        machine.inject_fault(busy_change, "busy");
+        extend(&store, disk(None, None), None).unwrap();
+        sizes(&store)
+    };
+    let undisturbed = extended(0);
+    for change in 1..=4 {
+        assert_eq!(extended(change), undisturbed, "change {change}");
+    }
+}
+
+#[test]
 fn disk_with_data_is_not_added_without_a_confirmation() {
     let (machine, store) = Machine::with_replica();
     let before = machine.state();

@@ -1,6 +1,8 @@
 //! The checks and the wipe that precede the first use of a disk, in a new pool or in one that is extended.
 
 use std::fs::File;
+use std::io::ErrorKind;
+use std::time::Duration;
 
 use super::destroy::DiskOps;
 use super::layout;
@@ -10,7 +12,35 @@ use super::{Device, ThinError};
 use crate::pool::disk::fingerprint::WipeConfirmation;
 use crate::pool::disk::identity::Identity;
 use crate::pool::disk::links::is_same_device;
-use crate::pool::disk::lsblk::Disk;
+use crate::pool::disk::lsblk::{CLAIMED, Disk};
+use crate::pool::subprocess::CommandError;
+
+/// The pauses between the attempts to take a disk that is claimed.
+const BUSY_PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
+
+/// Runs `work`, which takes disks and can be resumed, again if a disk was claimed. A scan claims every free disk for an
+/// instant to learn whether it is in use, and it may be that of another program.
+pub(super) fn repeat_if_busy(work: impl Fn() -> Result<(), ThinError>) -> Result<(), ThinError> {
+    for pause in BUSY_PAUSES {
+        match work() {
+            Err(error) if is_busy(&error) => tracing::info!(%error, "a disk is busy; trying again"),
+            result => return result,
+        }
+        std::thread::sleep(pause);
+    }
+    work()
+}
+
+fn is_busy(error: &ThinError) -> bool {
+    match error {
+        ThinError::Wipe { source, .. } => source.kind() == ErrorKind::ResourceBusy,
+        ThinError::Disk { reason, .. } => reason == CLAIMED,
+        ThinError::Command(CommandError::Failed { stderr, .. }) => {
+            stderr.contains("Device or resource busy") || stderr.contains(" exclusively")
+        }
+        _ => false,
+    }
+}
 
 /// Checks and wipes the selected disks. Returns the arguments that add them with `vgcreate` or `vgextend`.
 pub(super) fn prepare(
