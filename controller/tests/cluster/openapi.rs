@@ -152,7 +152,7 @@ fn objects_are_flat_and_differ_from_a_plan() {
         .iter()
         .filter(|(_, schema)| schema.to_string().contains("allOf"));
     let composed: Vec<_> = composed.map(|(name, _)| name).collect();
-    assert_eq!(composed, ["Class"]);
+    assert_eq!(composed, ["Class", "Page_Class"]);
     assert_eq!(schemas["Class"].to_string().matches("allOf").count(), 1);
 
     let plan = json!({"steps": [], "placement": []});

@@ -267,6 +267,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("the step `restore-catalogue` runs them", &["controller restore", "volume adopt"]),
     ("every run has one remote from its start to its end", &["remote create", "remote delete"]),
     ("it needs a job that outlasts a step; see the suite `backups`", &["backup cancel"]),
+    ("the model has no pins; see the suite `backups`", &["backup pin", "backup unpin"]),
     ("a run has one key; see the suite `encryption`", &["volume rekey"]),
     ("they need two builds; see the suite `upgrade`", &["engine"]),
     ("they need a kernel with a SCSI or NVMe target; see the suite `kernel`", &["target"]),
