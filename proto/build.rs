@@ -18,6 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".stor.satellite.v1.ChunkRequest.data")
         .bytes(".stor.satellite.v1.ChunkResponse.data")
         .bytes(".stor.satellite.v1.TunnelData.data")
+        .bytes(".stor.satellite.v1.FillPiece.data")
         .compile_fds(descriptors)?;
     Ok(())
 }

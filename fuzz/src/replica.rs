@@ -176,7 +176,7 @@ pub(crate) fn requests(input: &[u8]) {
                 Command::StoreTable(_) => due.push_back(Event::TableStored {
                     result: outcome(from.byte()),
                 }),
-                Command::Drop { .. } => {}
+                Command::Drop { .. } | Command::Fetch(_) | Command::PieceDone { .. } => {}
             }
         }
         assert!(

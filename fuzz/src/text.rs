@@ -26,6 +26,7 @@ pub(crate) fn sizes_and_names(input: &[u8]) {
     let errors = [
         stor_input::duration::seconds(&decoded).err(),
         stor_input::address::peer(&decoded).err(),
+        stor_input::address::nbd(&decoded).err(),
         stor_input::property::parse_list(&decoded).err(),
     ];
     for error in errors.into_iter().flatten() {

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use stor_api::transfer::{BLOCK_BYTES, ContentChecksum, MAX_CHUNK_BYTES};
-use stor_backup::Sink as _;
 use stor_device::Buf;
 use stor_host::lock;
 use stor_replication::range::ByteRange;
@@ -166,7 +165,8 @@ impl Target {
         }
         let data = self.open()?;
         let data = data.as_ref().ok_or("the replica is already complete")?;
-        data.write_at(offset, chunk)
+        data.content()
+            .write(ByteRange::new(offset, chunk.len() as u64), chunk)
             .map_err(|error| format!("cannot write the replica: {error}"))?;
         self.written.fetch_max(end, Ordering::Relaxed);
         Ok(())
@@ -241,6 +241,7 @@ mod tests {
                 source: None,
                 relative: None,
                 awaits_data: true,
+                serves_early: false,
                 format: None,
                 checksums: Some(true),
                 import,

@@ -1,4 +1,4 @@
-//! A long task of the agent on a thread of its own: a backup, a rebuild, a check of a snapshot or of an import.
+//! A long task of the agent on a thread of its own: a backup, a fill, a rebuild, a check of a snapshot or of an import.
 //!
 //! The agent polls its jobs. A job has an outcome only when its thread has ended, so that its files are closed by then.
 
@@ -7,8 +7,12 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+/// The niceness of the threads that transfer backups.
+const NICENESS: i32 = 10;
 
 /// What a job's thread shares with the agent.
 #[derive(Debug, Default)]
@@ -92,6 +96,20 @@ impl<T, E> Drop for Job<T, E> {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Gives a job's thread a runtime and a low priority, so that compression and transfers delay neither the agent nor the
+/// replica server.
+pub(crate) fn background_runtime(name: &str) -> Result<Runtime, String> {
+    // On Linux this applies to the calling thread and to the threads that it starts.
+    if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+        tracing::debug!(%error, "cannot lower the priority of a job");
+    }
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .thread_name(name)
+        .build();
+    runtime.map_err(|error| format!("cannot start a runtime: {error}"))
 }
 
 /// When a job that has ended may run again. The delay doubles each time, so that one that keeps failing does not starve

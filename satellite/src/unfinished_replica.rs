@@ -1,11 +1,8 @@
-//! The data of a replica that is being restored from a backup, or imported.
+//! The data of a replica that is being imported.
 //!
 //! The data goes to the file or thin volume that an unfinished replica has. The replica server adds the metadata
 //! only after the data is flushed, so a partial replica is never served, found or adopted.
 
-use std::io;
-
-use stor_replication::range::ByteRange;
 use stor_satellite_storage::pool::backing::Key;
 use stor_satellite_storage::pool::data::ReplicaData;
 use stor_satellite_storage::pool::staged::Staged;
@@ -37,7 +34,7 @@ impl UnfinishedReplica {
     }
 
     /// Opens or creates the unfinished data. Returns `None` if the replica is complete: it may hold newer data
-    /// than the backup or the image.
+    /// than the image.
     pub(crate) fn open(&self) -> Result<Option<UnfinishedData>, String> {
         Ok(self
             .store
@@ -63,20 +60,5 @@ impl UnfinishedData {
         self.content()
             .flush()
             .map_err(|error| format!("cannot flush {}: {error}", self.0.path.display()))
-    }
-}
-
-impl stor_backup::Sink for UnfinishedData {
-    fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.content()
-            .write(ByteRange::new(offset, data.len() as u64), data)
-    }
-
-    fn existing(&self, offset: u64, len: usize) -> io::Result<Option<Vec<u8>>> {
-        let range = ByteRange::new(offset, len as u64);
-        if self.0.is_blank || self.content().data_extents(range).is_empty() {
-            return Ok(None);
-        }
-        self.content().read(range).map(Some)
     }
 }

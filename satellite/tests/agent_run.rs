@@ -153,6 +153,7 @@ impl World {
             relative: None,
             source: None,
             awaits_data: false,
+            serves_early: false,
             format: None,
             checksums: None,
             import: None,

@@ -6,7 +6,7 @@ use stor_api::objects::Page;
 /// One object, or with `--group` a list of them. It is printed in the form in which it was received.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
-pub(super) enum Members<T> {
+pub(crate) enum Members<T> {
     Group(Page<T>),
     One(T),
 }

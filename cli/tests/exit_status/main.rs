@@ -137,6 +137,8 @@ fn volume(state: VolumeState) -> Volume {
         config: 0,
         min_in_sync: 1,
         growing_to_bytes: None,
+        fill: None,
+        view_ends: None,
         scrub: None,
         replicas: vec![Replica {
             leaving: false,

@@ -220,6 +220,7 @@ impl Subject {
                 &job.subject.record.description.backup.to_string(),
                 format!(" from {} as {}", job.remote, job.subject.new.name),
             ),
+            Action::ImportExport(job) => named(&job.subject.new.name, format!(" from {}", job.subject.url)),
             Action::VerifyBackup(job) => named(
                 &job.subject.description.backup.to_string(),
                 format!(" in {}", job.remote),

@@ -22,7 +22,7 @@ use uuid::Uuid;
 use crate::Time;
 pub use crate::context::By;
 use crate::context::{Apply, ApplyResult};
-use crate::feature_version::{ATOMIC_CHANGES, DEFAULT_TRASH, GRANTED_ACCESS, NAMED_CAUSES};
+use crate::feature_version::{ATOMIC_CHANGES, DEFAULT_TRASH, FILLS, GRANTED_ACCESS, NAMED_CAUSES};
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
     expendable, login, mirror, node, pool, recovery, remote, replica, schedule, scrub, signing_key, snapshot,
@@ -132,7 +132,13 @@ commands! {
     /// Queues a backup that takes nothing from earlier ones.
     CreateFullBackup(job: backup::NewBackup) => create_backup(job, true);
     /// Creates a volume whose replicas are filled from a backup.
-    RestoreBackup(job: Box<backup::NewJob<backup::BackupRestore>>) => restore_backup(job);
+    RestoreBackup(job: Box<backup::NewJob<backup::BackupRestore>>) => restore_backup(job), since version_if(job.subject.view_ends.is_some(), FILLS);
+    /// Creates a volume whose replicas are filled from an NBD export.
+    ImportExport(job: Box<backup::NewJob<backup::ExportImport>>) => import_export(job), since FILLS;
+    /// Gives a volume whose replicas fill the job that the catalogue has lost.
+    ResumeFill(job: Box<backup::NewJob<backup::Resumption>>) => resume_fill(job), since FILLS;
+    /// Records that replicas no longer need their source.
+    ReplicasFilled(args: backup::ReplicasFilled) => replicas_filled(args), since FILLS;
     /// Queues the verification of a backup.
     VerifyBackup(job: Box<backup::NewJob<Record>>)
         => request_backup_job((job.id, &job.remote), Task::Verify(job.subject.clone()));

@@ -26,3 +26,5 @@ pub const NAMED_CAUSES: u32 = 26;
 pub const ATOMIC_CHANGES: u32 = 26;
 /// A snapshot records that another one of its group was deleted.
 pub const INCOMPLETE_GROUPS: u32 = 26;
+/// A restored volume serves while it fills.
+pub const FILLS: u32 = 26;

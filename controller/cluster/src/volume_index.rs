@@ -222,6 +222,7 @@ fn is_current(status: &ReplicaStatus, view: View, milestone: Milestone) -> bool 
         config: ConfigSeq(status.stored_config),
     };
     status.state() == ReplicaState::Ready
+        && status.fills_from.is_empty()
         && !is_newer_view(stored, view)
         && !Milestone(status.milestone).is_older_than(milestone)
 }

@@ -39,6 +39,8 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         protected: false,
         standby: false,
         restore: None,
+        fill: None,
+        view_ends: None,
         target: None,
         has_import: false,
         rolling_back: false,

@@ -117,6 +117,7 @@ impl Operation<'_> {
             "AttachmentSpec" => json!({ "node": node, "transport": "socket" }),
             "SnapshotsSpec" => json!({ "snapshots": [{ "volume": volume, "name": "later" }] }),
             "RestoreSpec" => json!({ "name": "copy-beta", "replicas": 5 }),
+            "ViewSpec" => json!({ "name": "view-beta" }),
             "RestoreInto" => json!({ "volume": volume }),
             "ReplicaCountChange" => json!({ "replicas": 5 }),
             "ExportRequest" => json!({ "id": uuid::Uuid::nil().to_string(), "volume": volume }),

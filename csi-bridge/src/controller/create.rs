@@ -75,12 +75,13 @@ impl Controller {
             .await?;
         self.check_location(&name, &parameters).await?;
         self.check_schedule(&name, &parameters).await?;
-        if let Some(job) = restore {
-            self.wait_for_job(job, until).await?;
-        }
-        let volume = self
+        let created = self
             .wait_for_volume(&name, until, |found| volume::created(&name, found))
-            .await?;
+            .await;
+        let volume = match (created, restore) {
+            (Err(cause), Some(job)) => return Err(self.explain_restore(&job, cause).await),
+            (created, _) => created?,
+        };
         // The volume may have been created by an earlier call that requested a different size.
         let actual_bytes = volume.size_bytes;
         let limit_bytes = request

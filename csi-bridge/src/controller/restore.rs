@@ -1,10 +1,11 @@
-//! Volumes that are restored from backups. A restore usually takes longer than one `CreateVolume` call, so
-//! each call continues to wait for the job of the previous one.
+//! Volumes that are restored from backups. `CreateVolume` returns when the volume serves, and its job goes on
+//! filling it. A repeated call finds that job.
 
-use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState, RestoreSpec};
-use stor_api::{calls, size};
+use stor_api::objects::{BackupJob, BackupJobKind, BackupJobState, RestoreSpec, VolumeState};
+use stor_api::{calls, reads, size};
+use stor_client::transport::Transport as _;
 use stor_proto::csi;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::Controller;
 use super::backup_id::BackupId;
@@ -26,10 +27,10 @@ impl Controller {
         let jobs = self.jobs(None).await?;
         // The remote is not consulted once the volume exists. A final error from it would leak the volume.
         if let Some(job) = latest_restore(&jobs, name).filter(|job| id.matches(job)) {
-            self.reported_failures.report_once(job)?;
-            if !job.state.is_finished() || job.state == BackupJobState::Done && self.exists(name).await? {
+            if !job.state.is_finished() || self.is_kept(name).await? {
                 return Ok((job.clone(), bytes(range, size::MIN_VOLUME)?));
             }
+            self.reported_failures.report_once(job)?;
         }
         let backup = self.backup(id).await?.ok_or_else(|| self.backup_not_found(id))?;
         check_source(backup.wrapped_key.is_some(), &backup.properties, parameters)?;
@@ -48,11 +49,19 @@ impl Controller {
         ))
     }
 
-    async fn exists(&self, volume: &str) -> Result<bool, Status> {
-        match self.volume(volume).await {
-            Ok(_) => Ok(true),
-            Err(absent) if absent.code() == Code::NotFound => Ok(false),
-            Err(error) => Err(error),
+    async fn is_kept(&self, name: &str) -> Result<bool, Status> {
+        let volume = self.find(reads::volume(name)).await?;
+        Ok(volume.is_some_and(|volume| volume.state != VolumeState::Deleting))
+    }
+
+    /// Replaces the reason why a restored volume has not been created with that of its job, if that has one.
+    pub(super) async fn explain_restore(&self, job: &BackupJob, cause: Status) -> Status {
+        match self.refresh_job(job).await {
+            Ok(job) if job.state == BackupJobState::Failed => self.reported_failures.report(&job),
+            Ok(BackupJob {
+                reason: Some(reason), ..
+            }) => Status::new(cause.code(), format!("{}: {reason}", cause.message())),
+            Ok(_) | Err(_) => cause,
         }
     }
 }

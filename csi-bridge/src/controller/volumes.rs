@@ -112,7 +112,13 @@ impl Controller {
     pub(super) async fn delete_locked(&self, name: &str) -> Result<(), Status> {
         let jobs = self.jobs(None).await?;
         check_no_upload(&jobs, name)?;
-        if let Some(restore) = latest_restore(&jobs, name) {
+        // The job of a volume that serves ends with it.
+        if let Some(restore) = latest_restore(&jobs, name)
+            && self
+                .find(reads::volume(name))
+                .await?
+                .is_some_and(|volume| volume.state == VolumeState::Creating)
+        {
             self.cancel_job(restore).await?;
         }
         self.delete(calls::retire_volume(name)).await?;

@@ -35,8 +35,8 @@ mod webhook;
 pub use annotation::{Annotation, is_linstor_definition};
 pub use attachment::{Attachment, AttachmentRole, AttachmentSpec, AttachmentState, Counters};
 pub use backup::{
-    Backup, BackupJob, BackupJobKind, BackupJobState, BackupPin, BackupSpec, CATALOGUE_VOLUME, LastBackup,
-    RestoreInto,
+    Backup, BackupJob, BackupJobKind, BackupJobState, BackupPin, BackupSpec, CATALOGUE_VOLUME, Fill,
+    LastBackup, NbdImport, Pace, RestoreInto, ViewSpec,
 };
 pub use checksums::{ChecksumChange, ChecksumState, ChecksumStatus, Checksums, DamagedSnapshot};
 pub use cluster::ClusterName;

@@ -29,7 +29,7 @@ use crate::volume::Volume;
 pub enum Task {
     /// Upload a snapshot.
     Backup(Description),
-    /// Download a backup into a replica of a new volume.
+    /// Fill the replicas of a new volume from a backup.
     Restore {
         /// The backup.
         record: Record,
@@ -44,6 +44,21 @@ pub enum Task {
     Delete(Deletion),
     /// Make an existing volume equal to a backup.
     Overwrite(Box<Overwrite>),
+    /// Fill the replicas of a new volume from an NBD export. Such a job has no remote.
+    Import(Import),
+}
+
+/// An NBD export, and the volume that it fills.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Import {
+    /// The URL of the export.
+    pub url: String,
+    /// Its size in bytes.
+    pub size_bytes: u64,
+    /// ID of the new volume.
+    pub target: Uuid,
+    /// Name of the new volume.
+    pub target_name: String,
 }
 
 /// The backups that a job deletes.
@@ -150,13 +165,21 @@ fn rival_of(own: &Description, all: &[Record]) -> Option<String> {
 }
 
 impl Task {
-    /// The description of the backup, unless the task is a deletion.
+    /// The description of the backup, unless the task is a deletion or an import.
     pub fn description(&self) -> Option<&Description> {
         match self {
             Self::Backup(description) => Some(description),
             Self::Restore { record, .. } | Self::Verify(record) => Some(&record.description),
             Self::Overwrite(overwrite) => Some(&overwrite.record.description),
-            Self::Delete(_) => None,
+            Self::Delete(_) | Self::Import(_) => None,
+        }
+    }
+
+    /// The ID of the new volume that the task fills.
+    pub fn filled_volume(&self) -> Option<Uuid> {
+        match self {
+            Self::Restore { target, .. } | Self::Import(Import { target, .. }) => Some(*target),
+            Self::Backup(_) | Self::Verify(_) | Self::Delete(_) | Self::Overwrite(_) => None,
         }
     }
 
@@ -164,7 +187,7 @@ impl Task {
     pub fn run(&self) -> Option<&Run> {
         match self {
             Self::Backup(Description { run, .. }) | Self::Delete(Deletion { run, .. }) => run.as_ref(),
-            Self::Restore { .. } | Self::Verify(_) | Self::Overwrite(_) => None,
+            Self::Restore { .. } | Self::Verify(_) | Self::Overwrite(_) | Self::Import(_) => None,
         }
     }
 }
@@ -211,6 +234,8 @@ pub enum Operation {
     Claim(Claim),
     /// Set or remove the pins of backups.
     Pin(Pins),
+    /// Examine the NBD export whose URL the settings have.
+    Examine,
 }
 
 /// The response to a [`Request`].
@@ -237,6 +262,18 @@ pub struct Reply {
     /// The result of [`Operation::Claim`]: the cluster that has the right to promote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimant: Option<Uuid>,
+    /// The result of [`Operation::Examine`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub export: Option<Export>,
+}
+
+/// What a node has learnt about an NBD export.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Export {
+    /// Its size in bytes.
+    pub size_bytes: u64,
+    /// The sector size that its partition table or file system needs.
+    pub sector_size: Option<u32>,
 }
 
 /// An error in the form in which it is sent.

@@ -43,6 +43,7 @@ pub use pins::Pins;
 pub use progress::{Progress, Throttle};
 pub use record::{BackupName, Description, Entry, Listing, Query, Record, Run, lineage};
 pub use repository::Repository;
+pub use restore::{Chunks, HOLD_REFRESH_INTERVAL, Reader};
 pub use settings::{Credentials, Secret, Settings};
 pub use store::Patience;
 pub use store::http::http_client;

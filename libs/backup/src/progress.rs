@@ -48,6 +48,12 @@ impl Progress {
         self.activity.load(Relaxed)
     }
 
+    /// Counts bytes that have arrived from elsewhere than a repository.
+    pub fn note_download(&self, bytes: u64) {
+        self.downloaded.fetch_add(bytes, Relaxed);
+        self.tick();
+    }
+
     /// Makes the operation and its blocking work stop soon, with [`crate::ErrorKind::Unavailable`].
     pub fn cancel(&self) {
         self.cancelled.store(true, Relaxed);

@@ -321,6 +321,33 @@ impl Repository {
             .map(drop)
     }
 
+    /// Opens a backup for random access, and holds it until [`Self::release`]. `reader` is as for [`Self::restore`].
+    pub async fn open_backup(
+        &self,
+        record: &Record,
+        reader: Uuid,
+        progress: &Arc<Progress>,
+    ) -> Result<restore::Reader> {
+        Box::pin(restore::Reader::open(
+            self.volume(record.description.volume_id, progress),
+            record,
+            reader,
+        ))
+        .await
+    }
+
+    /// Removes the hold of [`Self::open_backup`]. One that stays expires.
+    pub async fn release(&self, record: &Record, reader: Uuid) -> Result<()> {
+        let volume = self.volume(record.description.volume_id, &Arc::default());
+        Box::pin(restore::release(
+            &volume,
+            record,
+            restore::hold_of(record, reader)?,
+        ))
+        .await;
+        Ok(())
+    }
+
     /// Like [`Self::restore`], but leaves out what is damaged, and returns those byte ranges.
     pub async fn salvage(
         &self,

@@ -13,6 +13,9 @@ pub const API_PORT: u16 = 3370;
 /// Default port on which a storage node serves replicas.
 pub const DATA_PORT: u16 = 3371;
 
+/// Default port of an NBD server.
+const NBD_PORT: u16 = 10809;
+
 /// Splits `HOST`, `HOST:PORT` or `[IPV6]:PORT`. The host is returned without brackets and must be one machine.
 pub fn host_and_port(text: &str) -> Result<(&str, Option<u16>), InvalidValue> {
     let address = text.trim();
@@ -66,6 +69,22 @@ pub fn peer(text: &str) -> Result<String, InvalidValue> {
         )),
         None => remote(url, PEER_PORT),
     }
+}
+
+/// Parses `nbd://HOST[:PORT][/EXPORT]`. Returns `HOST:PORT`, and the name of the export with its percent signs.
+pub fn nbd(text: &str) -> Result<(String, &str), InvalidValue> {
+    let url = text.trim();
+    let rest = url
+        .split_once("://")
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("nbd"));
+    let Some((_, rest)) = rest.filter(|_| url.len() <= 1024 && !url.contains(char::is_control)) else {
+        return Err(InvalidValue::new(
+            text,
+            "is not nbd://HOST[:PORT][/EXPORT]; storage nodes use neither TLS nor unix sockets for it",
+        ));
+    };
+    let (address, export) = rest.split_once('/').unwrap_or((rest, ""));
+    Ok((remote(address, NBD_PORT)?, export))
 }
 
 /// Parses an address to listen on. `:PORT` means every IPv4 address, and a host name is resolved once.

@@ -97,6 +97,7 @@ mod tests {
                 percent(&text).err(),
                 duration::parse(&text, duration::SECOND).err(),
                 address::host_and_port(&text).err(),
+                address::nbd(&format!("nbd://{text}")).err(),
                 property::parse_list(&text).err(),
             ];
             for error in errors.into_iter().flatten() {

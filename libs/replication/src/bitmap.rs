@@ -174,6 +174,18 @@ impl Bitmap {
         }
     }
 
+    /// Returns the bitmap whose set bits are the clear bits of this one.
+    #[must_use]
+    pub fn inverted(&self) -> Self {
+        let mut map = Self::full(self.bits);
+        for (index, chunk) in &self.chunks {
+            for word in index * CHUNK_WORDS..(index + 1) * CHUNK_WORDS {
+                map.put_word(word, chunk.word(word), false);
+            }
+        }
+        map
+    }
+
     /// Converts a bitmap of regions into a bitmap of blocks, for a volume of `blocks` blocks.
     #[must_use]
     pub fn regions_to_blocks(&self, blocks: u64) -> Self {
@@ -304,6 +316,18 @@ pub(crate) fn split(range: Range<u64>, unit: u64) -> impl Iterator<Item = (u64, 
 fn word_masks(range: Range<u64>) -> impl Iterator<Item = (u64, u64)> {
     let mask = |part: Range<u64>| (u64::MAX >> (64 - (part.end - part.start))) << (part.start % 64);
     split(range, 64).map(move |(index, part)| (index, mask(part)))
+}
+
+/// Joins ascending numbers into runs.
+pub fn runs(numbers: impl IntoIterator<Item = u64>) -> Vec<Range<u64>> {
+    let mut runs: Vec<Range<u64>> = Vec::new();
+    for number in numbers {
+        match runs.last_mut() {
+            Some(last) if last.end == number => last.end += 1,
+            _ => runs.push(number..number + 1),
+        }
+    }
+    runs
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! page 0, 1                         superblock A, B
 //! page 2 ..                         dirty map: page i at 2 + 2 i (A) and the next (B)
 //! page 2 + 2 D + 2 O s ..           out-of-sync map in slot s, likewise
+//!                                   the fill map takes the last slot, while the replica fills
 //! at 2 GiB - 192 MiB                checksum log, likewise
 //! at 2 GiB                          unconfirmed map, likewise
 //! at 2 GiB + 24 MiB                 occupied map, likewise
@@ -28,6 +29,7 @@
 //! all zeroes.
 
 use thiserror::Error;
+use uuid::Uuid;
 
 use crate::ids::{CacheId, ConfigSeq, Epoch, Lineage, Loss, Milestone, OpId, ReplicaId, View, VolumeId};
 use crate::log_bounds::{LOG_SLOTS, LogBounds};
@@ -50,8 +52,8 @@ pub const PAGE_SPAN: u64 = ENTRIES as u64 * SECTOR;
 /// Maximum number of out-of-sync maps per replica.
 pub const SLOTS: usize = crate::volume_row::MAX_REPLICAS - 1;
 /// The newest format version. Each page has the oldest version that can express it, so that an older satellite refuses
-/// only the replicas that it cannot serve: 2 for checksums, and 3 for a checksum log that is not empty.
-pub const VERSION: u8 = 3;
+/// only the replicas that it cannot serve: 2 for checksums, 3 for a checksum log that is not empty, and 4 while it fills.
+pub const VERSION: u8 = 4;
 
 const HEADER_SIZE: usize = 64;
 const MAGIC: u32 = u32::from_le_bytes(*b"StP1");
@@ -67,6 +69,10 @@ const MODE_AT: usize = 2048;
 /// The position of the seal. It needs no version, because a satellite that ignores it drops it with its next write of
 /// the superblock.
 const SEAL_AT: usize = MODE_AT - 1;
+/// The position of the source of a replica that fills.
+const SOURCE_AT: usize = 2016;
+/// The slot that the fill map takes.
+pub(crate) const FILL_SLOT: u8 = 6;
 /// The position of the log's bounds, after the damaged sectors.
 const BOUNDS_AT: usize = 4000;
 
@@ -75,7 +81,7 @@ const _: () = assert!(
         && UNCONFIRMED_AT + 2 * DIRTY_PAGES <= OCCUPIED_AT
         && OCCUPIED_AT + 2 * MAX_VOLUME.div_ceil(PAGE_SPAN * BITS) <= TABLE_AT
 );
-const _: () = assert!(BODY == 4032 && HEADER_SIZE + BODY == PAGE);
+const _: () = assert!(BODY == 4032 && HEADER_SIZE + BODY == PAGE && FILL_SLOT as usize == SLOTS - 1);
 
 /// Identifies a page and determines its position in the file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -94,6 +100,8 @@ pub enum PageId {
     Table(u64),
     /// The page of the checksum log in this slot of its ring.
     Log(u64),
+    /// A page of the fill map. It is stored as a page of the last slot, so a later map there finds nothing corrupt.
+    Fill(u64),
 }
 
 impl PageId {
@@ -106,6 +114,7 @@ impl PageId {
             Self::Occupied(index) => OCCUPIED_AT + 2 * index,
             Self::Table(index) => TABLE_AT + index,
             Self::Log(slot) => LOG_AT + 2 * slot,
+            Self::Fill(index) => return Self::OutOfSync(FILL_SLOT, index).offset(second),
             Self::OutOfSync(slot, index) => {
                 2 + 2 * DIRTY_PAGES + 2 * SLOT_PAGES * u64::from(slot) + 2 * index
             }
@@ -124,6 +133,7 @@ impl PageId {
         let has_field_at = |at| body.iter().skip(at).any(|byte| *byte != 0);
         match self {
             Self::Log(_) => 3,
+            Self::Superblock if Source::decode(body).is_some() => 4,
             Self::Superblock if has_field_at(BOUNDS_AT) => 3,
             Self::Superblock if has_field_at(MODE_AT) => 2,
             _ if self.is_for_checksums() => 2,
@@ -143,7 +153,7 @@ impl PageId {
         match self {
             Self::Superblock => 1,
             Self::Dirty(_) => 2,
-            Self::OutOfSync(..) => 3,
+            Self::OutOfSync(..) | Self::Fill(_) => 3,
             Self::Unconfirmed(_) => 4,
             Self::Occupied(_) => 5,
             Self::Table(_) => 6,
@@ -160,6 +170,7 @@ impl PageId {
             | Self::Table(index)
             | Self::Log(index) => index,
             Self::OutOfSync(slot, index) => u64::from(slot) << 48 | index,
+            Self::Fill(index) => Self::OutOfSync(FILL_SLOT, index).index(),
         }
     }
 }
@@ -331,6 +342,35 @@ pub struct Superblock {
     pub log: LogBounds,
     /// The data and its entries were durable when the replica was closed, and no engine has opened it since (K3).
     pub is_sealed: bool,
+    /// Where the blocks that the replica lacks come from (F1).
+    pub source: Option<Source>,
+}
+
+/// The read-only data from which a replica fills.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Source {
+    /// Identifies the content.
+    pub id: Uuid,
+    /// Its size in bytes, which is not zero. The replica may have grown since.
+    pub size: u64,
+}
+
+impl Source {
+    /// The number of bits in the fill map.
+    pub fn blocks(self) -> u64 {
+        self.size.div_ceil(BLOCK)
+    }
+
+    /// The part of the metadata file that the fill map takes. It must be allocated and zero in a new replica.
+    pub fn map_range(self) -> std::ops::Range<u64> {
+        PageId::Fill(0).offset(false)..PageId::Fill(self.blocks().div_ceil(BITS)).offset(false)
+    }
+
+    fn decode(superblock: &[u8]) -> Option<Self> {
+        let mut from = Reader(superblock.get(SOURCE_AT..)?);
+        let (size, id) = (from.u64()?, from.uuid()?);
+        (size > 0).then_some(Self { id, size })
+    }
 }
 
 /// Whether a replica has checksums.
@@ -395,6 +435,11 @@ pub enum FormatError {
     /// The file contains no superblock.
     #[error("superblock not found; the metadata file was truncated or its creation did not finish")]
     Empty,
+    /// Both copies of a page of the fill map are corrupt.
+    #[error(
+        "both copies of a page of the fill map are corrupt, so it is unknown which data is missing; replace this replica"
+    )]
+    FillMap,
     /// The metadata has this newer format version.
     #[error(
         "the replica has format version {0}, but this satellite supports only up to {VERSION}; upgrade \
@@ -441,6 +486,11 @@ impl Superblock {
             );
             out.extend(format.wrapped_key.as_bytes());
         }
+        if let Some(source) = self.source {
+            out.resize(SOURCE_AT, 0);
+            out.extend(source.size.to_le_bytes());
+            out.extend(source.id.as_bytes());
+        }
         if self.checksums != Mode::Off {
             out.resize(SEAL_AT, 0);
             out.extend([u8::from(self.is_sealed), self.checksums as u8]);
@@ -476,6 +526,7 @@ impl Superblock {
             maps: Vec::new(),
             milestone: Milestone(0),
             format: None,
+            source: Source::decode(body),
             is_sealed: body
                 .get(SEAL_AT..=MODE_AT)
                 .is_some_and(|bytes| matches!(bytes, [1, 1 | 2])),
@@ -498,7 +549,10 @@ impl Superblock {
         superblock.milestone = Milestone(from.u64()?);
         superblock.format = DataFormat::decode(&mut from);
         let needs_checksums = superblock.damaged != SectorRuns::default() || superblock.log.len > 0;
-        (superblock.checksums != Mode::Off || !needs_checksums).then_some(superblock)
+        let fits = superblock
+            .source
+            .is_none_or(|source| source.size <= superblock.size);
+        (fits && (superblock.checksums != Mode::Off || !needs_checksums)).then_some(superblock)
     }
 
     /// Creates the superblock of a new replica. Pass its ID as `member` if the volume is new and all its
@@ -521,6 +575,7 @@ impl Superblock {
             damaged: SectorRuns::default(),
             log: LogBounds::default(),
             is_sealed: false,
+            source: None,
         }
     }
 }

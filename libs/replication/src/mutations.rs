@@ -313,6 +313,17 @@ mod list {
         WriteRechecked "K10" "a returning replica undoes a write that it has missed";
         ReadRechecked "K10" "a returning replica undoes a write that a client has read";
         LossRechecked "K10" "a returning replica undoes a write that it has lost with its cache";
+        LateFetch "F1" "a fetch that ends after a write overwrites it";
+        FetchBesideWrite "F1" "a fetched block is written while a write to it is in flight";
+        WriteBesideFetch "F1" "a write starts while a fetched block is being written there";
+        PartialWriteNotFetched "F1" "a write to a part of a missing block does not wait for the rest";
+        MissingIsHole "F1" "a missing block is reported as a hole";
+        FilledBeforeFlush "F2" "a bit of the fill map is stored before the data is durable";
+        FilledBeforeTable "F2" "a bit of the fill map is stored before the checksums are durable";
+        AckBeforeFillMap "F2" "a write is acknowledged before the fill map has its blocks";
+        FillMapInOneCopy "F2" "the new bits of the fill map are stored in one copy only";
+        SourceWaitIsSlowness "F3" "a replica that waits for its source sends no notices";
+        SourceWaitIsLoad "F3" "requests that wait for the source fill the window";
     }
 
     thread_local! {

@@ -6,6 +6,7 @@
 //! ```
 
 pub mod engine_target;
+pub(crate) mod outcome;
 pub(crate) mod request;
 mod snapshot_source;
 #[cfg(test)]
@@ -15,24 +16,23 @@ mod worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stor_backup::Throttle;
-use stor_backup::job::{Assignment, Summary, Task};
-use stor_proto::satellite::{self as proto, BackupJobState};
+use stor_backup::job::{Assignment, Task};
+use stor_proto::satellite as proto;
 use stor_replication::ids::{SnapshotId, VolumeId};
 use stor_satellite_network::peer_tls::Peers;
-use stor_satellite_storage::pool::backing::Key;
 use stor_satellite_storage::pool::snapshots::SnapshotAction;
 use stor_satellite_storage::pool::store::ReplicaStore;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use crate::desired::Desired;
 use crate::desired::snapshots::decode_rebuild;
-use crate::desired::{Desired, ReplicaAction};
+use crate::fill::{Fills, Remote};
 use crate::snapshot_reader::Others;
 use crate::state_dir::Paths;
-use crate::unfinished_replica::UnfinishedReplica;
+use outcome::{JobError, Outcome, STALL_TIMEOUT};
 use snapshot_source::SnapshotLocation;
-use worker::{JobError, Outcome, STALL_TIMEOUT, Work, Worker};
+use worker::{Work, Worker};
 
 #[derive(Debug)]
 enum State {
@@ -49,8 +49,6 @@ enum State {
 struct Job {
     assignment: Assignment,
     state: State,
-    /// The replica that a restore has begun to fill.
-    replica: Option<Key>,
     /// The other replicas of the snapshot that a backup reads.
     others: Others,
 }
@@ -61,36 +59,42 @@ pub(crate) struct BackupJobs {
     paths: Paths,
     peers: Peers,
     jobs: BTreeMap<Uuid, Job>,
-    /// Jobs that have left the list and are stopping, each with the replica that it may still write to.
-    stopping: Vec<(Worker, Option<Key>)>,
-    /// The rate limiter of each remote.
-    throttles: BTreeMap<String, Arc<Throttle>>,
+    /// The jobs that fill new volumes.
+    pub(crate) fills: Fills,
+    /// Jobs that have left the list and are stopping.
+    stopping: Vec<Worker>,
+    remotes: BTreeMap<String, Arc<Remote>>,
 }
 
 impl BackupJobs {
     pub(crate) fn new(paths: Paths, peers: Peers) -> Self {
         Self {
+            fills: Fills::new(paths.node(), peers.clone()),
             paths,
             peers,
             jobs: BTreeMap::new(),
             stopping: Vec::new(),
-            throttles: BTreeMap::new(),
+            remotes: BTreeMap::new(),
         }
     }
 
     /// Replaces the list of jobs.
     pub(crate) fn set(&mut self, list: &proto::BackupJobs) {
-        let mut old = std::mem::take(&mut self.jobs);
+        let (mut old, mut fills, mut remotes) = (std::mem::take(&mut self.jobs), Vec::new(), BTreeSet::new());
         for encoded in &list.jobs {
             // The error is not logged, because it may quote a secret.
             let Ok(assignment) = serde_json::from_slice::<Assignment>(encoded) else {
                 tracing::error!("cannot decode a backup job from the controller; upgrade this satellite");
                 continue;
             };
-            self.throttles
-                .entry(assignment.remote.clone())
-                .or_default()
-                .set(assignment.max_bytes_per_second);
+            let remote = self.remotes.entry(assignment.remote.clone()).or_default();
+            remote.throttle.set(assignment.max_bytes_per_second);
+            remotes.insert(assignment.remote.clone());
+            if assignment.task.filled_volume().is_some() {
+                let plan = list.fills.iter().find(|one| one.job == assignment.id.to_string());
+                fills.push((assignment, plan.cloned().unwrap_or_default(), Arc::clone(remote)));
+                continue;
+            }
             // With another engine the job starts again, and what it did with the previous one does not count.
             let continues = old
                 .get(&assignment.id)
@@ -108,7 +112,6 @@ impl BackupJobs {
                         since: Instant::now(),
                         reason: String::new(),
                     },
-                    replica: None,
                     others: Others::new(&self.peers, None),
                 },
             };
@@ -124,38 +127,21 @@ impl BackupJobs {
         for job in old.into_values() {
             if let State::Running(worker) = job.state {
                 worker.job.stop();
-                self.stopping.push((worker, job.replica));
+                self.stopping.push(worker);
             }
         }
-        self.throttles
-            .retain(|remote, _| self.jobs.values().any(|job| job.assignment.remote == *remote));
+        self.fills.set(fills);
+        self.remotes.retain(|name, _| remotes.contains(name));
     }
 
     /// Starts the jobs whose data is available and collects those that have ended. `stores` holds the open pools.
     /// Returns whether a job has changed its state.
     pub(crate) fn reconcile(&mut self, desired: &Desired, stores: &BTreeMap<String, ReplicaStore>) -> bool {
         let stopping = self.stopping.len();
-        self.stopping.retain(|(worker, _)| worker.job.is_running());
+        self.stopping.retain(|worker| worker.job.is_running());
         let mut changed = self.stopping.len() < stopping;
         let mut overwritten = self.overwritten_volumes();
         for job in self.jobs.values_mut() {
-            // A replica that has moved to another pool of this node starts again.
-            if job.replica.is_some_and(|key| {
-                desired
-                    .replicas
-                    .get(&key)
-                    .is_none_or(|one| one.action == ReplicaAction::Delete)
-            }) {
-                let waiting = State::Waiting {
-                    since: Instant::now(),
-                    reason: String::new(),
-                };
-                let replica = job.replica.take();
-                if let State::Running(worker) = std::mem::replace(&mut job.state, waiting) {
-                    worker.job.stop();
-                    self.stopping.push((worker, replica));
-                }
-            }
             let superseded = superseded(&job.assignment.task, desired);
             let next = match &mut job.state {
                 State::Ended(_) => continue,
@@ -170,20 +156,10 @@ impl BackupJobs {
                             "another job is still writing to the volume".clone_into(reason);
                             continue;
                         }
-                        Ok(work)
-                            if self
-                                .stopping
-                                .iter()
-                                .any(|(_, key)| key.is_some() && *key == work.replica()) =>
-                        {
-                            continue;
-                        }
                         Ok(work) => {
-                            job.replica = work.replica();
                             overwritten.extend(work.volume());
-                            let throttle =
-                                Arc::clone(self.throttles.entry(job.assignment.remote.clone()).or_default());
-                            State::Running(Worker::start(&job.assignment, work, throttle))
+                            let remote = self.remotes.entry(job.assignment.remote.clone()).or_default();
+                            State::Running(Worker::start(&job.assignment, work, Arc::clone(&remote.throttle)))
                         }
                         Err(missing) if superseded.is_some() || since.elapsed() >= STALL_TIMEOUT => {
                             State::Ended(Err(superseded.unwrap_or_else(|| JobError::local(missing))))
@@ -198,7 +174,7 @@ impl BackupJobs {
             if let State::Running(worker) = std::mem::replace(&mut job.state, next) {
                 worker.job.stop();
                 // After a stall, blocked I/O can outlast the job.
-                self.stopping.push((worker, job.replica));
+                self.stopping.push(worker);
             }
             changed = true;
         }
@@ -211,40 +187,19 @@ impl BackupJobs {
             State::Running(worker) => Some(worker),
             State::Waiting { .. } | State::Ended(_) => None,
         });
-        let stopping = self.stopping.iter().map(|(worker, _)| worker);
         running
-            .chain(stopping)
+            .chain(&self.stopping)
             .filter_map(|worker| worker.work().volume())
             .collect()
     }
 
-    /// Whether a restore has downloaded and flushed all data of a replica.
-    pub(crate) fn is_downloaded(&self, replica: Key) -> bool {
-        self.jobs
-            .values()
-            .any(|job| job.replica == Some(replica) && matches!(job.state, State::Ended(Ok(_))))
-    }
-
-    /// Whether a restore may still write to a replica, which must not be deleted during that time.
-    pub(crate) fn is_writing(&self, replica: Key) -> bool {
-        self.stopping.iter().any(|(_, key)| *key == Some(replica))
-            || self
-                .jobs
-                .values()
-                .any(|job| job.replica == Some(replica) && matches!(job.state, State::Running(_)))
-    }
-
-    /// Done and total bytes of the restore that fills a replica.
-    pub(crate) fn progress_of(&self, replica: Key) -> Option<(u64, u64)> {
-        match &self.jobs.values().find(|job| job.replica == Some(replica))?.state {
-            State::Running(worker) => Some(worker.progress()),
-            State::Waiting { .. } | State::Ended(_) => None,
-        }
-    }
-
     /// The status of every job.
     pub(crate) fn status(&self) -> Vec<proto::BackupJobStatus> {
-        self.jobs.values().map(Job::status).collect()
+        self.jobs
+            .values()
+            .map(Job::status)
+            .chain(self.fills.status())
+            .collect()
     }
 }
 
@@ -262,26 +217,7 @@ impl Job {
                 status.error = worker.last_error();
                 status.summary = serde_json::to_vec(&worker.summary()).unwrap_or_default();
             }
-            State::Ended(Ok(summary)) => {
-                status.set_state(BackupJobState::Done);
-                status.summary = serde_json::to_vec(summary).unwrap_or_default();
-            }
-            State::Ended(Err(error)) => {
-                status.set_state(if error.is_local {
-                    BackupJobState::FailedLocally
-                } else {
-                    BackupJobState::Failed
-                });
-                status.error.clone_from(&error.message);
-                status.is_temporary = error.is_temporary;
-                let summary = Summary {
-                    found_damage: error.found_damage,
-                    is_remote_full: error.is_remote_full,
-                    findings: error.findings.clone(),
-                    ..Summary::default()
-                };
-                status.summary = serde_json::to_vec(&summary).unwrap_or_default();
-            }
+            State::Ended(outcome) => outcome::report(outcome, &mut status),
         }
         status
     }
@@ -291,7 +227,7 @@ impl Job {
 fn epoch(task: &Task) -> Option<u64> {
     match task {
         Task::Overwrite(overwrite) => Some(overwrite.epoch),
-        Task::Backup(_) | Task::Restore { .. } | Task::Verify(_) | Task::Delete(_) => None,
+        Task::Backup(_) | Task::Restore { .. } | Task::Verify(_) | Task::Delete(_) | Task::Import(_) => None,
     }
 }
 
@@ -340,17 +276,9 @@ fn work(
                 checksums: replica.checksums,
                 unverified: Arc::default(),
             };
-            Work::Backup(description.clone(), location)
+            Work::Backup(Box::new(description.clone()), Box::new(location))
         }
-        Task::Restore { record, target, .. } => {
-            let mut replicas = desired.replicas.iter();
-            let found = replicas.find(|(key, replica)| key.0 == VolumeId(*target) && replica.awaits_data);
-            let (key, replica) = found.ok_or("the node has no replica of the new volume")?;
-            Work::Restore(
-                record.clone(),
-                UnfinishedReplica::new(store(&replica.pool)?, *key, replica),
-            )
-        }
+        Task::Restore { .. } | Task::Import(_) => return Err("the job fills a volume".to_owned()),
         Task::Overwrite(overwrite) => {
             let volume = VolumeId(overwrite.target);
             desired
@@ -361,7 +289,7 @@ fn work(
                 .ok_or("the node has no maintenance engine for the volume")?;
             Work::Overwrite(overwrite.clone(), paths.control_socket(volume))
         }
-        Task::Verify(record) => Work::Verify(record.clone()),
+        Task::Verify(record) => Work::Verify(Box::new(record.clone())),
         Task::Delete(deletion) => Work::Delete(deletion.clone()),
     })
 }

@@ -11,6 +11,8 @@ use stor_host::lock;
 use stor_proto::satellite::{self as proto, from_satellite};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
+use crate::fill::nbd;
+
 /// Time limit for a request, including its wait for a permit. The leader waits a little longer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -64,6 +66,13 @@ async fn perform(encoded: &[u8]) -> Response {
             Err(error) => return drop(sender.send(Err(local(error)))),
         };
         let result = runtime.block_on(Box::pin(async {
+            if matches!(operation, Operation::Examine) {
+                let export = Some(nbd::examine(&settings.url)?);
+                return Ok(Reply {
+                    export,
+                    ..Reply::default()
+                });
+            }
             let repository = if matches!(operation, Operation::Create) {
                 Repository::create(&settings, Patience::Interactive).await?
             } else {
@@ -97,7 +106,7 @@ async fn execute(repository: &Repository, operation: Operation) -> Response {
         ..Reply::default()
     };
     match operation {
-        Operation::Create | Operation::Open => {
+        Operation::Create | Operation::Open | Operation::Examine => {
             reply.write_error = repository.probe().await?.map(|error| error.to_string());
         }
         Operation::List(query) => reply.listing = repository.list(&query).await?,

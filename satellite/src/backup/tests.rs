@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use stor_backup::job::Overwrite;
 use stor_backup::{Patience, Record, Repository, Settings};
+use stor_proto::satellite::BackupJobState;
 
 use super::*;
 use crate::state_dir::StateDir;
@@ -64,7 +65,7 @@ fn list(settings: &Settings, ids: &[u128], epoch: u64) -> proto::BackupJobs {
     };
     proto::BackupJobs {
         jobs: ids.iter().map(encode).collect(),
-        sources: Vec::new(),
+        ..Default::default()
     }
 }
 

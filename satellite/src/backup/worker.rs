@@ -1,5 +1,4 @@
-//! The thread that runs one backup job. It has its own runtime and a low priority, so that compression and
-//! transfers delay neither the agent nor the replica server.
+//! The thread that runs one backup job.
 //!
 //! A job retries while the remote is unavailable. It fails when it has made no progress for [`STALL_TIMEOUT`],
 //! whatever the cause.
@@ -10,22 +9,17 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use stor_backup::job::{Assignment, Deletion, Findings, Overwrite, Summary};
-use stor_backup::{Description, ErrorKind, Patience, Progress, Record, Repository, Settings, Throttle};
+use stor_backup::{Description, Patience, Progress, Record, Repository, Settings, Throttle};
 use stor_host::lock;
 use stor_replication::ids::{Epoch, VolumeId};
-use stor_satellite_storage::pool::backing::Key;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::engine_target::EngineTarget;
+use super::outcome::{EXPLAIN_AFTER, JobError, Outcome, STALL_TIMEOUT};
 use super::snapshot_source::{SnapshotLocation, SnapshotSource};
-use crate::job::{Job, Signals};
-use crate::unfinished_replica::UnfinishedReplica;
+use crate::job::{Job, Signals, background_runtime};
 
-/// A job fails after this time without progress.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(10);
-/// A job says that it waits after this time without progress.
-const EXPLAIN_AFTER: Duration = Duration::from_secs(30);
 /// Interval between checks for a stall.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before the first retry, and the limit up to which it doubles.
@@ -34,72 +28,14 @@ const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::fr
 const ENGINE_START_TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval between attempts to connect to it.
 const ENGINE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The niceness of a job's threads.
-const NICENESS: i32 = 10;
-
-/// How a job ended.
-pub(super) type Outcome = Result<Box<Summary>, JobError>;
-
-/// The reason why a job or one of its attempts failed.
-#[derive(Clone, Debug)]
-pub(super) struct JobError {
-    pub(super) message: String,
-    /// The cause is on this node, so another node may succeed.
-    pub(super) is_local: bool,
-    /// The remote is unavailable.
-    pub(super) is_temporary: bool,
-    /// The remote has no space left.
-    pub(super) is_remote_full: bool,
-    /// An object in the remote is missing or corrupt.
-    pub(super) found_damage: bool,
-    /// What that damage means for all backups of the volume.
-    pub(super) findings: Findings,
-}
-
-impl JobError {
-    pub(super) fn local(message: impl std::fmt::Display) -> Self {
-        Self {
-            message: message.to_string(),
-            is_local: true,
-            is_temporary: false,
-            is_remote_full: false,
-            found_damage: false,
-            findings: Findings::default(),
-        }
-    }
-}
-
-impl From<String> for JobError {
-    fn from(message: String) -> Self {
-        Self::local(message)
-    }
-}
-
-impl From<stor_backup::Error> for JobError {
-    fn from(error: stor_backup::Error) -> Self {
-        Self {
-            message: match error.remedy() {
-                "" => error.to_string(),
-                remedy => format!("{error}; {remedy}"),
-            },
-            // A directory may be unmounted on this node only.
-            is_local: matches!(error.kind(), ErrorKind::Local | ErrorKind::NoRepository),
-            is_temporary: error.kind() == ErrorKind::Unavailable,
-            is_remote_full: error.kind() == ErrorKind::Full,
-            found_damage: error.kind() == ErrorKind::Damaged,
-            findings: Findings::default(),
-        }
-    }
-}
 
 /// A task together with its local data.
 #[derive(Debug)]
 pub(super) enum Work {
-    Backup(Description, SnapshotLocation),
-    Restore(Record, UnfinishedReplica),
+    Backup(Box<Description>, Box<SnapshotLocation>),
     /// With the control socket of the target's engine.
     Overwrite(Box<Overwrite>, PathBuf),
-    Verify(Record),
+    Verify(Box<Record>),
     Delete(Deletion),
 }
 
@@ -107,17 +43,9 @@ impl Work {
     /// The backup whose packs the work reads.
     fn source(&self) -> Option<&Description> {
         match self {
-            Self::Restore(record, _) | Self::Verify(record) => Some(&record.description),
+            Self::Verify(record) => Some(&record.description),
             Self::Overwrite(overwrite, _) => Some(&overwrite.record.description),
             Self::Backup(..) | Self::Delete(_) => None,
-        }
-    }
-
-    /// The replica that the work writes to.
-    pub(super) fn replica(&self) -> Option<Key> {
-        match self {
-            Self::Restore(_, target) => Some(target.key),
-            Self::Backup(..) | Self::Overwrite(..) | Self::Verify(_) | Self::Delete(_) => None,
         }
     }
 
@@ -125,7 +53,7 @@ impl Work {
     pub(super) fn volume(&self) -> Option<Uuid> {
         match self {
             Self::Overwrite(overwrite, _) => Some(overwrite.target),
-            Self::Backup(..) | Self::Restore(..) | Self::Verify(_) | Self::Delete(_) => None,
+            Self::Backup(..) | Self::Verify(_) | Self::Delete(_) => None,
         }
     }
 }
@@ -232,14 +160,7 @@ impl Attempts {
     }
 
     fn run(self: Arc<Self>, signals: &Signals) -> Outcome {
-        // On Linux this applies to the calling thread and to the threads that it starts.
-        if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-            tracing::debug!(%error, "cannot lower the priority of a backup job");
-        }
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .thread_name("backup")
-            .build();
+        let runtime = background_runtime("backup");
         let outcome = match &runtime {
             Ok(runtime) => runtime.block_on(Box::pin(async {
                 tokio::select! {
@@ -247,7 +168,7 @@ impl Attempts {
                     outcome = self.run_with_retries() => outcome,
                 }
             })),
-            Err(error) => Err(JobError::local(format!("cannot start a runtime: {error}"))),
+            Err(error) => Err(JobError::local(error)),
         };
         match &outcome {
             Ok(summary) => {
@@ -332,7 +253,7 @@ impl Attempts {
     async fn perform(&self, repository: &Repository, progress: &Arc<Progress>) -> Result<Summary, JobError> {
         match &self.work {
             Work::Backup(description, location) => {
-                let (opened, size) = (location.clone(), description.size_bytes);
+                let (opened, size) = ((**location).clone(), description.size_bytes);
                 let source = blocking(move || SnapshotSource::open(opened, size)).await?;
                 let record = repository.backup(description, Arc::new(source), progress).await?;
                 let summary = Summary::of(repository, &record, progress).await?;
@@ -341,17 +262,6 @@ impl Attempts {
                     unverified: location.unverified.load(Ordering::Relaxed),
                     ..summary
                 });
-            }
-            Work::Restore(record, target) => {
-                // Each replica has its own hold on the backup.
-                let reader = Uuid::from_u128(self.id.as_u128() ^ u128::from(target.key.1.0));
-                let target = target.clone();
-                if let Some(file) = blocking(move || target.open()).await?.map(Arc::new) {
-                    repository
-                        .restore(record, reader, Arc::clone(&file) as _, progress)
-                        .await?;
-                    blocking(move || file.flush().and_then(|()| file.seal())).await?;
-                }
             }
             Work::Overwrite(overwrite, control) => {
                 let target = Arc::new(wait_for_engine(overwrite, control).await?);

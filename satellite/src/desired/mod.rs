@@ -85,6 +85,8 @@ pub struct DesiredReplica {
     pub relative: Option<Base>,
     /// A backup job or an import provides the data of the new replica.
     pub awaits_data: bool,
+    /// A replica that such a job fills is ready before it is full.
+    pub serves_early: bool,
     /// The phase of that import.
     pub import: Option<ImportPhase>,
     /// The format to record in the superblock.
@@ -314,6 +316,7 @@ fn decode_replica(from: proto::Replica) -> Result<DesiredReplica, RowError> {
         source,
         relative: from.relative.as_ref().map(snapshots::relative).transpose()?,
         awaits_data: from.awaits_data && !from.delete,
+        serves_early: from.serves_early,
         import: from
             .import
             .filter(|_| from.awaits_data && !from.delete)

@@ -289,6 +289,7 @@ fn base_is_the_nearest_snapshot_then_the_volume() {
         source: None,
         relative: None,
         awaits_data: false,
+        serves_early: false,
         format: None,
         checksums: None,
         import: None,

@@ -1,30 +1,23 @@
 //! Blocking client that reads a snapshot replica from another node. It uses one connection and sends one
 //! request at a time, each with a timeout.
 
-use std::io::{self, Read as _, Write as _};
-use std::net::TcpStream;
 use std::time::Duration;
 
-use stor_pki::DataStream;
 use stor_replication::checksum::Verdict;
 use stor_replication::extents::{decode_parts, encode_parts};
 use stor_replication::ids::{OpId, View};
 use stor_replication::range::{ByteRange, SECTOR};
 use stor_replication::snapshot_rebuild::Digest;
-use stor_replication::wire::{
-    DIGEST, Framed, HEADER, Header, Kind, SNAPSHOT_CHANGES, Status, announces, crc32c, flags,
-};
-use stor_satellite_network::channel::ChannelError;
+use stor_replication::wire::{DIGEST, Header, Kind, SNAPSHOT_CHANGES, Status, flags};
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_server::rebuild_source::decode;
 use stor_satellite_storage::pool::checked::Sectors;
 use stor_satellite_storage::pool::snapshots::SnapshotReplicaKey;
 use stor_satellite_storage::pool::staged::Base;
 
+use crate::data_client::DataClient;
 use crate::desired::snapshots::RebuildSource;
 
-/// Timeout for connecting. A node that is online accepts within milliseconds.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for sending a request and for receiving its response. The source's disk may be busy with other
 /// I/O.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,13 +28,10 @@ const MISMATCH: &str = "the response does not match the request";
 /// A connection to one snapshot replica on a source node.
 #[derive(Debug)]
 pub(super) struct SourceClient {
-    stream: DataStream,
-    node: String,
+    connection: DataClient,
     key: SnapshotReplicaKey,
     next_op: u64,
     size: u64,
-    /// Whether the source has announced [`SNAPSHOT_CHANGES`].
-    knows_changes: bool,
 }
 
 /// Parts of a range of a snapshot.
@@ -61,18 +51,12 @@ impl SourceClient {
         key: SnapshotReplicaKey,
         token: &[u8],
     ) -> Result<Self, String> {
-        let stream = connect(&source.address).map_err(|error| format!("cannot connect: {error}"))?;
-        let stream = peers
-            .stream(&source.node, stream)
-            .map_err(|error| format!("cannot connect to node {}: {error}", source.node))?;
         let key = (key.0, key.1, source.replica);
         let mut client = Self {
-            stream,
-            node: source.node.clone(),
+            connection: DataClient::connect(peers, (&source.node, &source.address), RESPONSE_TIMEOUT)?,
             key,
             next_op: 1,
             size: 0,
-            knows_changes: false,
         };
         let mut payload = key.1.0.as_bytes().to_vec();
         payload.extend(token);
@@ -107,7 +91,7 @@ impl SourceClient {
         base: Base,
         range: ByteRange,
     ) -> Result<Option<(Vec<ByteRange>, u64)>, String> {
-        if !self.knows_changes {
+        if !self.connection.has(SNAPSHOT_CHANGES) {
             return Ok(None);
         }
         let id = match base {
@@ -125,7 +109,7 @@ impl SourceClient {
         parts: &[ByteRange],
         must_verify: bool,
     ) -> Result<Option<Gathered>, String> {
-        if !self.knows_changes {
+        if !self.connection.has(SNAPSHOT_CHANGES) {
             return Ok(None);
         }
         let flags = if must_verify { flags::VERIFIED } else { 0 };
@@ -186,6 +170,7 @@ impl SourceClient {
             status: Status::Ok,
         };
         let (response, payload) = self
+            .connection
             .exchange(&header, payload)
             .map_err(|error| format!("connection error: {error}"))?;
         let expected = (kind, volume, replica, op, true);
@@ -209,39 +194,4 @@ impl SourceClient {
             other => Err(format!("request rejected: {other:?}")),
         }
     }
-
-    fn exchange(&mut self, header: &Header, payload: &[u8]) -> io::Result<(Header, Vec<u8>)> {
-        let length = u32::try_from(payload.len()).map_err(io::Error::other)?;
-        let mut message = header.encode(length, crc32c(payload)).to_vec();
-        message.extend(payload);
-        self.stream.write_all(&message)?;
-        let mut header_bytes = [0; HEADER];
-        self.stream.read_exact(&mut header_bytes)?;
-        let framed = Framed::try_from(&header_bytes)
-            .map_err(|error| io::Error::other(ChannelError::of_message(error, &self.node)))?;
-        self.knows_changes = announces(&header_bytes, SNAPSHOT_CHANGES);
-        let mut body = vec![0; framed.payload as usize];
-        self.stream.read_exact(&mut body)?;
-        framed.check(&body).map_err(io::Error::other)?;
-        Ok((framed.header, body))
-    }
-}
-
-fn connect(address: &str) -> io::Result<TcpStream> {
-    let mut last_error = io::Error::new(
-        io::ErrorKind::AddrNotAvailable,
-        "the host name resolved to no address",
-    );
-    for socket_address in stor_host::lookup::resolve(address)? {
-        match TcpStream::connect_timeout(&socket_address, CONNECT_TIMEOUT) {
-            Ok(stream) => {
-                stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-                stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-                stream.set_nodelay(true)?;
-                return Ok(stream);
-            }
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
 }

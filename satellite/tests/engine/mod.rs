@@ -92,6 +92,7 @@ impl Storage {
                 source: None,
                 relative: None,
                 downloaded: false,
+                fills_from: None,
                 format: None,
                 checksums: Some(true),
                 snapshots: std::collections::BTreeSet::new(),

@@ -45,6 +45,7 @@ impl Storage {
             source: None,
             relative: None,
             downloaded: false,
+            fills_from: None,
             format: None,
             checksums: None,
             snapshots: std::collections::BTreeSet::new(),

@@ -7,16 +7,15 @@ use std::thread;
 use anyhow::{Context as _, ensure};
 use stor_api::calls;
 use stor_api::client::BackupRef;
-use stor_api::objects::{BackupJob, BackupJobKind, BackupSpec, RestoreSpec, VolumeState};
+use stor_api::objects::{BackupJob, BackupJobKind, BackupSpec, RestoreSpec};
 use stor_test_support::lossy;
-use stor_tests::cluster::{self, CLIENT, Cluster};
-use stor_tests::relay::Relay;
-use stor_tests::volume::{self, Volume};
+use stor_tests::cluster::{self, Cluster};
+use stor_tests::volume::Volume;
 use stor_tests::{skip, wait};
 
 use super::{
-    MIB, Target, back_up, check_replicas, digest, files_below, fill, on_both_targets, refused, wait_for_job,
-    wait_until_done,
+    MIB, Target, back_up, check_replicas, digest, files_below, fill, on_both_targets, refused, set_limit,
+    wait_for_job, wait_until_done, wait_until_gone,
 };
 
 /// Creates `db1` with `mebibytes` of data, and returns its digest.
@@ -25,12 +24,6 @@ fn prepare(cluster: &Cluster, target: &Target, mebibytes: u64) -> anyhow::Result
     let volume = Volume::create(cluster, "db1", 2 * mebibytes * MIB, &["s1", "s2"])?;
     fill(volume, mebibytes, 1)?;
     digest(&volume.files("s1")?.0)
-}
-
-fn set_limit(cluster: &Cluster, limit: &str) -> anyhow::Result<()> {
-    cluster
-        .storctl_line(&format!("remote set r --bandwidth-limit {limit}"))
-        .map(drop)
 }
 
 /// Starts a slow restore of `db1@b`, and waits until it has made progress.
@@ -77,17 +70,10 @@ fn survive_kills(target: &Target) -> anyhow::Result<()> {
         cluster.wait_healthy()?;
 
         let job = start_restore(cluster, "db2")?;
-        let attach = volume::attachment_spec(CLIENT, "socket", true);
-        ensure!(
-            cluster
-                .run(cluster.client().send(calls::attach("db2", &attach)))
-                .is_err(),
-            "a partial volume was attached"
-        );
         let (node, leader) = (&job.nodes[0], cluster.leader()?);
         cluster.kill(&[node, &leader])?;
         cluster.start_again(&[node, &leader])?;
-        ensure!(Volume::of(cluster, "db2").get()?.state == VolumeState::Creating);
+        ensure!(Volume::of(cluster, "db2").get()?.fill.is_some());
         set_limit(cluster, "0")?;
         wait_until_done(cluster, &job.id)?;
         check_replicas(cluster, "db2", expected)
@@ -161,15 +147,6 @@ fn cancelled_backup_leaves_nothing_in_the_remote() -> anyhow::Result<()> {
     })
 }
 
-fn wait_until_gone(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    wait::until(wait::LONG, "the deletion of the volume", || {
-        Ok(matches!(
-            cluster.run(cluster.client().volume(name)),
-            Err(stor_api::client::Error::NotFound { .. })
-        ))
-    })
-}
-
 on_both_targets!(repair: damaged_chunk_in_s3_is_found_and_repaired, damaged_chunk_in_a_directory_is_found_and_repaired);
 
 fn repair(target: &Target) -> anyhow::Result<()> {
@@ -196,8 +173,8 @@ fn repair(target: &Target) -> anyhow::Result<()> {
                 .write_all_at(b"damage", MIB)?;
         }
         refused(cluster, "backup verify db1@b --remote r", "damaged")?;
+        cluster.expect_damage()?;
         refused(cluster, "backup restore db1@b --remote r --as db2", "damaged")?;
-        wait_until_gone(cluster, "db2")?;
         back_up(cluster, "db1@next")?;
         for name in ["b", "next"] {
             cluster.storctl_line(&format!("backup verify db1@{name} --remote r"))?;
@@ -277,10 +254,9 @@ fn job_follows_a_bucket_that_hangs_and_returns_at_another_address() -> anyhow::R
         return Ok(());
     };
     let endpoint = target.minio.as_ref().context("no bucket")?.endpoint();
-    let relay = Relay::start(endpoint.trim_start_matches("http://").parse()?)?;
     cluster::with(|cluster| {
         prepare(cluster, &target, 8)?;
-        cluster.storctl_line(&format!("remote set r --endpoint http://{}", relay.address()))?;
+        let relay = super::filling::relay_to(cluster, &target)?;
         set_limit(cluster, "1MiB")?;
         let backup = calls::create_backup("r", &BackupSpec::new("db1", "b"));
         let job = cluster.run(cluster.client().send(backup))?;

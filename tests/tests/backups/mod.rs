@@ -9,6 +9,7 @@
 
 mod disaster;
 mod faults;
+pub(crate) mod filling;
 mod formats;
 mod groups;
 pub(crate) mod incremental;
@@ -180,7 +181,7 @@ pub(crate) fn wait_for_job(
     })
 }
 
-fn wait_until_done(cluster: &Cluster, id: &str) -> anyhow::Result<BackupJob> {
+pub(crate) fn wait_until_done(cluster: &Cluster, id: &str) -> anyhow::Result<BackupJob> {
     wait_for_job(cluster, id, |job| job.state == BackupJobState::Done)
 }
 
@@ -196,4 +197,19 @@ fn files_below(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
         });
     }
     Ok(files)
+}
+
+pub(crate) fn set_limit(cluster: &Cluster, limit: &str) -> anyhow::Result<()> {
+    cluster
+        .storctl_line(&format!("remote set r --bandwidth-limit {limit}"))
+        .map(drop)
+}
+
+fn wait_until_gone(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    wait::until(wait::LONG, "the deletion of the volume", || {
+        Ok(matches!(
+            cluster.run(cluster.client().volume(name)),
+            Err(stor_api::client::Error::NotFound { .. })
+        ))
+    })
 }

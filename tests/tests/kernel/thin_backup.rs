@@ -4,7 +4,8 @@ use anyhow::ensure;
 use stor_tests::cluster::Cluster;
 use stor_tests::volume::Volume;
 
-use super::thin::{self, FIRST, POOL};
+use super::thin::{self, FIRST, POOL, SECOND};
+use crate::backups::filling::check_writer_through_faults;
 use crate::backups::incremental::check_cost_of_small_changes;
 use crate::backups::{MIB, Target, back_up, fill, noise};
 
@@ -42,4 +43,16 @@ fn small_change_is_cheap_and_backup_is_restored() -> anyhow::Result<()> {
         || Ok(()),
         body,
     )
+}
+
+#[test]
+fn writer_loses_nothing_through_faults_during_a_fill() -> anyhow::Result<()> {
+    let body = |cluster: &mut Cluster| {
+        thin::create_pool(cluster, FIRST)?;
+        thin::create_pool(cluster, SECOND)?;
+        check_writer_through_faults(cluster, &format!("--pool {POOL} --replicas 2"), &["s1", "s2"])?;
+        thin::check_replicas_identical(Volume::of(cluster, "db2"))
+    };
+    let test = "thin_backup::writer_loses_nothing_through_faults_during_a_fill";
+    thin::with(test, &[1 << 30, 1 << 30], || Ok(()), body)
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use stor_tests::block::{self, BLOCK};
-use stor_tests::cluster::{CLIENT, CONTROLLERS};
+use stor_tests::cluster::{self, CLIENT, CONTROLLERS};
 use stor_tests::lossy::rng::{LossRng, Survival};
 use stor_tests::medium::Medium;
 use stor_tests::volume::{self, Volume};
@@ -12,6 +12,7 @@ use super::catalogue::{self, CatalogueLoad, ExpectedVolumes};
 use super::ledger::Ledger;
 use super::load::{self, Load};
 use super::machines::{self, Machines};
+use crate::backups::{MIB, Target, back_up, filling, noise};
 
 /// Default number of power cuts in a run.
 const DEFAULT_CUTS: u64 = 4;
@@ -307,5 +308,52 @@ fn non_durable_raft_log_is_detected() -> anyhow::Result<()> {
         );
         println!("{error}");
         Ok(())
+    })
+}
+
+/// The clients' blocks lie between others that only the backup has.
+#[test]
+fn flushed_writes_survive_power_cuts_during_a_fill() -> anyhow::Result<()> {
+    let target = Target::directory()?;
+    let rest = (volume::SIZE / 2, noise(1, 16 * MIB));
+    let mut ledgers = load::empty_ledgers();
+    cluster::with(|cluster| {
+        target.add_to(cluster)?;
+        let medium = Volume::create(cluster, "original", volume::SIZE, &["s1"])?.attach_socket()?;
+        medium.open()?.write(rest.0, &rest.1)?;
+        let load = Load::start(&medium, std::mem::take(&mut ledgers), 0)?;
+        load.wait_for(2000)?;
+        ledgers = load.stop()?;
+        back_up(cluster, "original@b").map(drop)
+    })?;
+    with_machines("power cuts during a fill", |machines| {
+        let cluster = &machines.cluster;
+        target.add_to(cluster)?;
+        let first = env_number(SEED_VAR)?.unwrap_or(1);
+        let job = filling::restore_slowly(cluster, "original@b", "128KiB")?;
+        let mut medium = Volume::of(cluster, "db2").attach_socket()?;
+        for seed in first..first + env_number(CUTS_VAR)?.unwrap_or(DEFAULT_CUTS) {
+            let mut rng = LossRng::new(seed);
+            let load = Load::start(&medium, ledgers, seed)?;
+            load.wait_for(4 + rng.below(20))?;
+            machines.cut(&machines::all(), &mut rng)?;
+            ledgers = load.join()?;
+            machines.boot(&machines::all())?;
+            let volume = Volume::of(&machines.cluster, "db2");
+            medium = volume.medium(&volume.wait_attached(CLIENT)?)?;
+            filling::check_is_filling(&machines.cluster)?;
+            load::check(&medium, &mut ledgers, true).with_context(|| format!("seed {seed}"))?;
+        }
+        let volume = Volume::of(&machines.cluster, "db2");
+        filling::finish(&machines.cluster, &job)?;
+        volume.wait_in_sync()?;
+        load::check(&medium, &mut ledgers, false)?;
+        let mut actual = vec![0; rest.1.len()];
+        medium.open()?.read(rest.0, &mut actual)?;
+        anyhow::ensure!(actual == rest.1, "data of the backup is lost");
+        volume.check_scrub_is_clean()?;
+        machines.cluster.check_no_checksum_errors()?;
+        volume.detach(CLIENT)?;
+        volume.check_replicas_identical()
     })
 }

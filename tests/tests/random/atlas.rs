@@ -118,7 +118,10 @@ impl World {
             return Vec::new();
         };
         let (id, replicas) = (&volume.id, &volume.replicas);
-        let is_in_sync = |replica: &Replica| replica.in_sync && replica.state == ReplicaState::InSync;
+        // The file of a replica that fills lacks what only the source has.
+        let is_in_sync = |replica: &Replica| {
+            replica.in_sync && replica.state == ReplicaState::InSync && volume.fill.is_none()
+        };
         let copy = |node: &str, pool: &str, stem: String, table: &str, is_current| Copy {
             node: node.to_owned(),
             data: self.site.stored(node, pool, id, &format!("{stem}.data")),
@@ -296,7 +299,8 @@ impl World {
         let Some(id) = self.view.backup(backup).map(|one| one.volume_id.clone()) else {
             return false;
         };
-        let needs_backups = self.model.get(&id).has_met_loss();
+        let needs_backups =
+            self.model.get(&id).has_met_loss() || self.view.volumes.iter().any(|one| one.fill.is_some());
         let packs = fs::read_dir(self.site.remote.dir().join("volumes").join(&id).join("packs"));
         // MinIO keeps each object in a directory.
         let packs = packs

@@ -215,7 +215,15 @@ impl World {
                 return Some(image);
             }
             ["backup", "restore", backup, ..] => {
-                return Some(self.model.get(&self.view.backup(backup)?.snapshot_id).backed_up());
+                let backup = self.view.backup(backup)?;
+                let mut content = self.model.get(&backup.snapshot_id).backed_up();
+                // A new volume is kept without the chunks that the backup has lost.
+                if self.damaged_packs.contains_key(&backup.volume_id) && words.contains(&"--as") {
+                    for block in content.blocks.values_mut() {
+                        block.loss = block.loss.max(Loss::Possible);
+                    }
+                }
+                return Some(content);
             }
             ["volume", "clone" | "export", object, ..] | ["snapshot", "restore" | "rollback", object, ..] => {
                 object

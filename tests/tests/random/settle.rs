@@ -199,6 +199,9 @@ impl World {
             steps.extend(node.leaving.map(|_| format!("node undrain {}", node.name)));
             steps.extend(node.cordoned.then(|| format!("node uncordon {}", node.name)));
         }
+        if self.view.volumes.iter().any(|one| one.fill.is_some()) {
+            steps.push("remote set r --bandwidth-limit 0".to_owned());
+        }
         if self.site.is_large {
             steps.extend(Site::overprovisioning_steps());
         }

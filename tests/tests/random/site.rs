@@ -133,6 +133,7 @@ impl View {
 pub(super) fn is_at_rest(volume: &Volume) -> bool {
     volume.state == VolumeState::Healthy
         && volume.growing_to_bytes.is_none()
+        && volume.fill.is_none()
         && volume
             .replicas
             .iter()

@@ -18,7 +18,7 @@ use stor_tests::{reflink, skip, wait};
 
 pub(crate) use scenario::Scenario;
 
-use crate::backups::{MIB, check_replicas, digest, fill};
+use crate::backups::{MIB, Target, check_replicas, digest, fill, noise, write};
 
 const DISK_BYTES: u64 = 400 * MIB;
 /// At this rate, the rebuild of `db1` lasts long enough to be seen.
@@ -146,6 +146,46 @@ fn deleted_pvc() -> anyhow::Result<()> {
         );
         volume.verify_and_detach(CLIENT, &volume.attach_socket()?, history)
     })
+}
+
+#[test]
+fn last_nights_data() -> anyhow::Result<()> {
+    let target = Target::directory()?;
+    with_scenario(
+        "I need last night's data",
+        Setup::ONE_CONTROLLER,
+        |cluster, mut scenario, volume| {
+            let (scratch, mount) = (cluster.scratch(), cluster.scratch().join("old"));
+            let (orders, tables) = (noise(1, 100_000), noise(2, 32 * MIB));
+            cluster.storctl_line(&format!(
+                "remote create offsite file://{}",
+                target.path().display()
+            ))?;
+            fs::create_dir(&mount)?;
+            fs::write(mount.join("orders.csv"), &orders)?;
+            fs::write(mount.join("tables"), &tables)?;
+            sh(&format!(
+                "cd {}; mkfs.ext4 -q -b 4096 -d old image 128M; rm old/*",
+                scratch.display()
+            ))?;
+            let image = fs::read(scratch.join("image"))?;
+            write(
+                volume,
+                (0..)
+                    .step_by(1 << 20)
+                    .zip(image.chunks(1 << 20).map(<[u8]>::to_vec)),
+            )?;
+            cluster.storctl_line("backup create db1@nightly")?;
+            cluster.storctl_line("remote set offsite --bandwidth-limit 1Mi")?;
+
+            scenario.replace("/mnt/old", mount.display());
+            scenario.finish()?;
+            ensure!(fs::read(scratch.join("orders.csv"))? == orders);
+            cluster.storctl_line("remote set offsite --bandwidth-limit 0")?;
+            ensure!(fs::read(mount.join("tables"))? == tables);
+            sh(&format!("umount {}", mount.display()))
+        },
+    )
 }
 
 /// Runs the following commands as on the machine of `c1`.

@@ -12,6 +12,8 @@ use stor_tests::wait;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/admin/recovery.md");
 const LOOKING: [&str; 4] = ["status", "list", "groups", "--dry-run"];
+/// No other test has volumes with these names.
+const OWN_DEVICES: [&str; 2] = ["/dev/stor/db1-view", "/dev/stor/db1-old"];
 const UNITS: [&str; 8] = ["B", "KiB", "MiB", "GiB", "TiB", "s", "min", "%"];
 
 pub(crate) struct Scenario<'a> {
@@ -57,7 +59,7 @@ impl<'a> Scenario<'a> {
             let (command, shown) = entry.split_once('\n').unwrap_or((entry, ""));
             let scratch = self.cluster.scratch().display().to_string();
             let is_foreign = |word: &str| {
-                word.starts_with('/') && !word.starts_with(&scratch)
+                word.starts_with('/') && !word.starts_with(&scratch) && !OWN_DEVICES.contains(&word)
                     || word.contains("10.0.0.")
                     || word == "systemctl"
             };

@@ -3,6 +3,7 @@
 mod downloads;
 mod faults;
 mod images;
+mod nbd;
 mod tenants;
 
 use std::fs::File;

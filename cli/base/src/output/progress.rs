@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use stor_api::objects::BackupJob;
+use stor_api::objects::{BackupJob, Pace};
 use stor_api::size;
 use stor_input::text::printable;
 
@@ -20,6 +20,8 @@ const MAX_LINE_INTERVAL: Duration = Duration::from_secs(30);
 pub struct Progress {
     operation: String,
     display: Display,
+    /// Shown after the amount.
+    pub pace: Option<Pace>,
 }
 
 #[derive(Debug)]
@@ -60,7 +62,11 @@ impl Progress {
             }
         };
         let operation = operation.to_owned();
-        Self { operation, display }
+        Self {
+            operation,
+            display,
+            pace: None,
+        }
     }
 
     /// Shows the combined progress of `jobs`.
@@ -76,7 +82,8 @@ impl Progress {
             bar.set_position(done.min(total));
         }
         let amount = (total > 0).then(|| format!(", {} of {}", size::format(done), size::format(total)));
-        self.show(status, &amount.unwrap_or_default());
+        let pace = self.pace.map_or_default(|pace| format!(", {pace}"));
+        self.show(status, &(amount.unwrap_or_default() + &pace));
     }
 
     /// Shows what the operation does. A change of the `amount` alone is rarely worth a line.

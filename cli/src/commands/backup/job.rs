@@ -1,6 +1,6 @@
 //! Waiting for backup jobs, and cancelling them.
 //!
-//! A wait has no time limit of its own: a job can take days, and the cluster fails one that makes no progress.
+//! A wait has no time limit of its own: a job can take days, and the cluster tells when one makes no progress.
 
 use std::cell::Cell;
 
@@ -66,6 +66,15 @@ impl Follower {
         let mut progress = Progress::new(context.out.format, &operation);
         let mut poller = Poller::endless();
         while !job.state.is_finished() {
+            if job.pace.is_some_and(|pace| pace.stalled) {
+                let failure = Failure::failed(format!(
+                    "{operation} has made no progress for ten minutes, and keeps trying"
+                ));
+                return Err(failure
+                    .detail(job.reason.unwrap_or_default())
+                    .help(follow_or_cancel(&id)));
+            }
+            progress.pace = job.pace;
             progress.update(job.done_bytes, job.total_bytes, &status(&job));
             poller.pause().await;
             let report =
@@ -83,10 +92,15 @@ impl Follower {
             warn_of_unverified(&job);
             return Ok(job);
         }
-        let help = recovery(&job).unwrap_or_default();
-        let failure = Failure::failed(format!("{operation} failed"));
-        Err(failure.detail(job.reason.unwrap_or_default()).help(help))
+        Err(failure(job))
     }
+}
+
+/// The error for a job that has failed.
+pub(super) fn failure(job: BackupJob) -> Failure {
+    let help = recovery(&job).unwrap_or_default();
+    let failure = Failure::failed(format!("{} failed", render::operation(&job)));
+    failure.detail(job.reason.unwrap_or_default()).help(help)
 }
 
 /// Warns if a finished backup has data that nothing could verify.
@@ -120,7 +134,10 @@ pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
     let request = context.prepare(calls::cancel_backup_job(id)).await?;
     let before = context.client.backup_job(id).await?;
     let was_finished = before.state.is_finished();
-    if context.asks() && !was_finished && before.kind == BackupJobKind::Restore {
+    if context.asks()
+        && !was_finished
+        && matches!(before.kind, BackupJobKind::Restore | BackupJobKind::Import)
+    {
         let effect = if before.in_place {
             "A partly restored volume cannot be attached"
         } else {

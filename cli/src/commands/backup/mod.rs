@@ -2,6 +2,7 @@
 
 mod decrypting_sink;
 mod direct;
+pub(crate) mod fill;
 mod job;
 mod render;
 mod restore;
@@ -36,6 +37,8 @@ pub(crate) enum BackupVerb {
     Describe(OneBackup),
     /// Restore a backup as a new volume, or into an existing one
     Restore(Box<restore::RestoreArgs>),
+    /// Look into a backup: make a read-only volume that downloads only what is read
+    Open(fill::OpenArgs),
     /// Download a backup on a storage node and check every chunk
     Verify(OneBackup),
     /// Write a backup to a raw image file; needs no cluster
@@ -50,7 +53,7 @@ pub(crate) enum BackupVerb {
     Undelete(trash::Backups),
     /// Remove a backup in the trash from its remote
     Purge(trash::Backups),
-    /// List the running and recent backup, restore, verify and delete jobs
+    /// List the running and recent backup, restore, import, verify and delete jobs
     Jobs {
         /// Show only the job with this ID
         #[arg(add = completion::backup_jobs(), value_parser = parse::existing)]
@@ -59,7 +62,7 @@ pub(crate) enum BackupVerb {
         #[arg(long, conflicts_with = "job", add = completion::volumes(), value_parser = parse::existing)]
         volume: Option<String>,
     },
-    /// Cancel a job; the new volume of an unfinished restore is deleted
+    /// Cancel a job; this deletes the new volume of a restore, and is refused once that has been attached
     Cancel {
         /// Job ID
         #[arg(add = completion::backup_jobs(), value_parser = parse::existing)]
@@ -192,6 +195,7 @@ pub(crate) async fn run(context: &Context, verb: BackupVerb) -> Result<(), Failu
             )
         }
         BackupVerb::Restore(args) => restore::run(context, *args).await,
+        BackupVerb::Open(args) => fill::open(context, args).await,
         BackupVerb::Verify(args) => verify(context, &args).await,
         BackupVerb::Export(_) => Err(Failure::failed("`backup export` does not use a cluster")),
         BackupVerb::Pin(args) => pin(context, &args, true).await,

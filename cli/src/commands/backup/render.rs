@@ -84,9 +84,9 @@ pub(super) fn describe(backup: &Backup) -> String {
 /// The backup of a job, and the volume that it is restored to.
 fn subject(job: &BackupJob) -> String {
     match &job.target {
-        Some(target) if job.in_place => format!("{}@{} into {target}", job.volume, job.name),
-        Some(target) => format!("{}@{} as {target}", job.volume, job.name),
-        None => format!("{}@{}", job.volume, job.name),
+        Some(target) if job.in_place => format!("{} into {target}", job.source()),
+        Some(target) => format!("{} as {target}", job.source()),
+        None => job.source(),
     }
 }
 
@@ -115,7 +115,8 @@ fn progress(job: &BackupJob) -> String {
         return String::new();
     }
     let percent = u128::from(job.done_bytes) * 100 / u128::from(job.total_bytes);
-    format!("{percent} % of {}", size::format(job.total_bytes))
+    let pace = job.pace.map_or_default(|pace| format!(", {pace}"));
+    format!("{percent} % of {}{pace}", size::format(job.total_bytes))
 }
 
 pub(super) fn job_table(jobs: &[BackupJob]) -> Table {
@@ -136,7 +137,7 @@ pub(super) fn describe_job(job: &BackupJob) -> String {
     fields
         .field("Job", job.id.as_str())
         .field("Operation", operation(job))
-        .field("Remote", job.remote.as_str())
+        .optional("Remote", job.remote.as_str())
         .optional("Tenant", or_empty(job.tenant.as_ref()))
         .optional("Schedule", or_empty(job.schedule.as_ref()))
         .field("State", Cell::state(&job.state))

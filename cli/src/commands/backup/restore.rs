@@ -4,14 +4,13 @@ use clap::{ArgGroup, Args};
 use stor_api::objects::BackupJob;
 use stor_api::{calls, size};
 
-use super::{OneBackup, job, render, select_remote};
+use super::{OneBackup, fill, job, render, select_remote};
 use crate::commands::members::Members;
 use crate::commands::{completion, volume};
 use crate::context::Context;
 use crate::error::Failure;
 use crate::parse;
 use crate::wait::snapshot::warn_of_copying;
-use crate::wait::volume::wait_until_created;
 
 /// Arguments of `storctl backup restore`.
 #[derive(Debug, Args)]
@@ -29,6 +28,9 @@ pub(crate) struct RestoreArgs {
     /// Restore all backups of that instant; their volumes get the suffix that --as or --into adds, if any
     #[arg(long, conflicts_with = "size")]
     group: bool,
+    /// Return as soon as the new volume can be attached; it goes on filling
+    #[arg(long, conflicts_with = "into")]
+    background: bool,
     #[command(flatten)]
     copy: volume::CopyArgs,
 }
@@ -50,28 +52,13 @@ pub(super) async fn run(context: &Context, args: RestoreArgs) -> Result<(), Fail
             format!("backup {backup}"),
         )
     };
-    let mut jobs: Members<BackupJob> = context.send(call).await?;
-    // A restore that is still running does copy the data.
-    let existing = existing.filter(|_| jobs.all().iter().all(|job| job.state.is_finished()));
-    if context.no_wait {
-        return context
-            .out
-            .created(existing, &jobs, |jobs| jobs.lines(render::started));
-    }
-    let volumes = job::interruptible(async |follower| {
-        follower.wait_for_all(context, jobs.all()).await?;
-        // The jobs may have taken longer than --timeout.
-        let (mut context, mut volumes) = (context.clone(), Vec::new());
-        context.deadline = std::time::Instant::now() + context.timeout;
-        for name in jobs.all().iter().filter_map(|job| job.target.as_ref()) {
-            volumes.push(wait_until_created(&context, name).await?);
-        }
-        Ok(volumes)
-    })
-    .await?;
-    context.out.created(existing, &jobs.with(volumes), |volumes| {
-        volumes.lines(|volume| volume::created_from_message(volume, &source, true))
-    })
+    fill::follow(
+        context,
+        context.send(call).await?,
+        (existing, &source),
+        args.background,
+    )
+    .await
 }
 
 async fn in_place(

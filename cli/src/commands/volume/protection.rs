@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use stor_api::objects::Volume;
 
-use crate::duration::{age, ago};
+use crate::duration::{age, ago, short_time};
 use crate::output::table::{Cell, Tone};
 
 pub(super) fn backup_age(volume: &Volume) -> Cell {
@@ -25,15 +25,33 @@ pub(super) fn last_backup(volume: &Volume) -> String {
     )
 }
 
-/// What keeps the volume from being attached.
+/// What limits the use of the volume.
 pub(super) fn mode(volume: &Volume) -> Cell {
     if volume.standby {
         "standby".into()
     } else if volume.restore_incomplete {
         Cell::new("restore-incomplete", Tone::Bad)
+    } else if volume.view_ends.is_some() {
+        "view".into()
+    } else if let Some(fill) = &volume.fill {
+        format!("filling {} %", fill.percent()).into()
     } else {
         "".into()
     }
+}
+
+/// What the volume still depends on.
+pub(super) fn source(volume: &Volume) -> String {
+    let state = match (&volume.view_ends, &volume.fill) {
+        (Some(ends), fill) => {
+            let source = fill.as_ref().map_or("a backup", |fill| &fill.source);
+            format!("a read-only view of {source}, until {}", short_time(ends))
+        }
+        (None, Some(fill)) => format!("{}; {fill}", fill.source),
+        (None, None) => return String::new(),
+    };
+    let reason = volume.fill.as_ref().and_then(|fill| fill.reason.as_ref());
+    state + &reason.map_or_default(|reason| format!("; {reason}"))
 }
 
 /// How to get to use a volume that is not attached.
@@ -46,6 +64,7 @@ pub(super) fn next_step(volume: &Volume) -> String {
          the restore has failed, repeat it or roll the volume back to the job's snapshot."
             .to_owned()
     } else {
-        format!("Not attached. To attach it, run `storctl volume attach {name} --node NODE`.")
+        let mode = volume.view_ends.as_ref().map_or("", |_| " --read-only");
+        format!("Not attached. To attach it, run `storctl volume attach {name} --node NODE{mode}`.")
     }
 }

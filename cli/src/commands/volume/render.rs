@@ -145,6 +145,7 @@ pub(super) fn describe(volume: &Volume) -> String {
             },
         )
         .field("Created", short_time(&volume.created))
+        .optional("Source", &protection::source(volume))
         .field("Last backup", protection::last_backup(volume))
         .optional("Schedules", &volume.schedules.join(", "))
         .optional("Scrub", &scrub_summary(volume));
@@ -353,6 +354,8 @@ mod tests {
             id: "0191d5b4-0000-7000-8000-000000000001".into(),
             size_bytes: 10 << 30,
             growing_to_bytes: None,
+            fill: None,
+            view_ends: None,
             scrub: None,
             class: Some("fast".into()),
             tenant: None,

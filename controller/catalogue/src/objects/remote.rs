@@ -56,7 +56,7 @@ impl FromRow<'_, SqliteRow> for Remote {
 }
 
 /// The settings of a remote.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StoredRemoteSpec {
     /// Remote name.
     pub name: String,

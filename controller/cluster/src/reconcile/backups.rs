@@ -11,19 +11,18 @@ use stor_backup::job::{Overwrite, Summary, Task as JobTask};
 use stor_catalogue::backup::{self, AssignBackupJob, Job};
 use stor_catalogue::node::{self, NodeKind};
 use stor_catalogue::remote::{self};
-use stor_catalogue::replica::ReplicaPhase;
 use stor_catalogue::snapshot::{self, SnapshotPhase};
 use stor_catalogue::{Action, volume};
 use stor_decisions::observed::{JobWaits, Observations};
 use stor_decisions::verdict::snapshot::readers;
-use stor_proto::satellite::{BackupJobState, ReplicaState};
+use stor_proto::satellite::BackupJobState;
 use stor_replication::ids::{SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use super::backup_result::{Failure, finish};
 use super::catalogue_upload::Upload;
 use super::overwrites::{self, Next};
-use super::{Pass, Task, Trigger};
+use super::{Pass, Task, Trigger, fills};
 use crate::cluster::{Cluster, ClusterError};
 
 /// Maximum number of jobs for one remote on one node, without restores.
@@ -140,25 +139,27 @@ impl Dispatcher {
         let running = backup::running_jobs(conn).await?;
         self.is_overwriting = running.iter().any(|job| job.overwrite().is_some());
         for job in running {
-            actions.extend(match &job.node {
-                Some(node) => {
-                    take_slot(&mut slots, node, &job);
-                    self.check_running(conn, &job, node, observed).await?
-                }
-                None => match restore_obstacle(conn, &job, observed).await? {
-                    Some((reason, is_final)) => {
-                        let since = *blocked
-                            .entry(job.id)
-                            .or_insert(self.blocked.get(&job.id).copied().unwrap_or(now));
-                        if is_final || now.duration_since(since) >= BLOCKED_TIMEOUT {
-                            Some(finish(conn, &job, Err(Failure::reported(&job, observed, reason))).await?)
-                        } else {
-                            None
-                        }
-                    }
-                    None => None,
-                },
-            });
+            if let Some(node) = &job.node {
+                take_slot(&mut slots, node, &job);
+                actions.extend(self.check_running(conn, &job, node, observed).await?);
+                continue;
+            }
+            let target = VolumeId(job.task.filled_volume().unwrap_or_default());
+            let Some(volume) = volume::volume(conn, target)
+                .await?
+                .filter(|volume| !volume.maybe_stale)
+            else {
+                continue;
+            };
+            let Some((reason, is_final)) = fills::obstacle(&job, &volume, observed, NODE_TIMEOUT) else {
+                actions.extend(fills::progress(conn, &job, &volume, observed).await?);
+                continue;
+            };
+            let since = self.blocked.get(&job.id).copied().unwrap_or(now);
+            blocked.insert(job.id, since);
+            if is_final || now.duration_since(since) >= BLOCKED_TIMEOUT {
+                actions.push(finish(conn, &job, Err(Failure::reported(&job, observed, reason))).await?);
+            }
         }
         self.blocked = blocked;
         for id in self
@@ -380,48 +381,6 @@ async fn candidates(
             Ok(Some(readers.iter().map(|one| one.copy.node.clone()).collect()))
         }
     })
-}
-
-/// Returns what keeps a restore from completing, and whether that is final.
-async fn restore_obstacle(
-    conn: &mut SqliteConnection,
-    job: &Job,
-    observed: &Observations,
-) -> sqlx::Result<Option<(String, bool)>> {
-    let JobTask::Restore { target, .. } = &job.task else {
-        return Ok(None);
-    };
-    let Some(volume) = volume::volume(conn, VolumeId(*target))
-        .await?
-        .filter(|volume| !volume.maybe_stale)
-    else {
-        return Ok(None);
-    };
-    let obstacles = volume.row.in_sync().filter_map(|id| {
-        volume
-            .locations
-            .get(&id)
-            .filter(|location| location.phase == ReplicaPhase::Creating)?;
-        let node = &volume.row.replicas.get(&id)?.node;
-        if observed.silence(node) >= NODE_TIMEOUT {
-            return Some((format!("node {node} is offline"), true));
-        }
-        let status = observed.node(node)?.backup_jobs.get(&job.id)?;
-        if matches!(
-            status.state(),
-            BackupJobState::Failed | BackupJobState::FailedLocally
-        ) {
-            return Some((status.error.clone(), true));
-        }
-        let replica = observed.replica(node, volume.row.volume, id)?;
-        matches!(replica.state(), ReplicaState::Failed | ReplicaState::Missing).then(|| {
-            (
-                format!("node {node} cannot create its replica: {}", replica.error),
-                false,
-            )
-        })
-    });
-    Ok(obstacles.max_by_key(|(_, is_final)| *is_final))
 }
 
 fn assign(job: &Job, to: Option<String>) -> Action {

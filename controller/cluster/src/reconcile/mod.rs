@@ -16,6 +16,7 @@ mod driver;
 pub(crate) mod engine_rollout;
 #[cfg(test)]
 mod failed_pool_tests;
+mod fills;
 mod index_reload;
 mod locality;
 mod mirrors;

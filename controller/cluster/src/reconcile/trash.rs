@@ -38,6 +38,16 @@ impl TrashExpiry {
     async fn due(&mut self, cluster: &Cluster) -> Result<Vec<Action>, ClusterError> {
         let mut view = cluster.local_read_view().await?;
         let (mut actions, elapsed) = (Vec::new(), self.counted.elapsed());
+        // A view has no data of its own, so a wrong clock loses nothing.
+        for ended in volume::volumes_matching(view.rows(), volume::VolumeFilter::EndedViews(&now())).await? {
+            let (name, expect) = (ended.name, Some(ended.row.revision));
+            actions.push(Action::DeleteVolume(volume::DeleteVolume {
+                name,
+                expect,
+                absent: false,
+                force: None,
+            }));
+        }
         let Some(clock) = volume::trash_clock(view.rows()).await? else {
             self.counted += elapsed;
             return Ok(actions);

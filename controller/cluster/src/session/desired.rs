@@ -150,7 +150,11 @@ async fn add_initial_data(
     if !locations.any(|location| location.phase == ReplicaPhase::Creating) {
         return Ok(());
     }
-    let restoring = BTreeSet::from_iter(backup::restore_targets(conn).await?);
+    let mut restoring = BTreeSet::from_iter(backup::restore_targets(conn).await?);
+    // The job of a volume that is in use may outlast a rollback, whose new replicas come from a snapshot.
+    for volume in volumes.iter().filter(|one| one.rolling_back) {
+        restoring.remove(&volume.row.volume.to_string());
+    }
     let transfers = stor_catalogue::transfer::transfers(conn).await?;
     let import_of = |volume: &Volume| {
         let transfer = transfers.iter().find(|one| one.imports(volume.row.volume))?;
@@ -360,6 +364,7 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
                 source: None,
                 relative: None,
                 awaits_data: false,
+                serves_early: volume.is_filling(*id),
                 // A possibly stale row may be older than a change of the setting, or than a rekey.
                 checksums: (volume.checksums.is_some() && !volume.maybe_stale)
                     .then(|| volume.has_checksums()),
@@ -388,6 +393,7 @@ fn removal(tombstone: &Tombstone) -> proto::Replica {
         source: None,
         relative: None,
         awaits_data: false,
+        serves_early: false,
         format: None,
         checksums: None,
         import: None,

@@ -186,6 +186,7 @@ fn restore() -> Action {
         BackupRestore {
             record,
             new: volume(1),
+            view_ends: None,
         },
     )))
 }
@@ -206,11 +207,21 @@ async fn restore_ends_with_its_last_replica_and_delays_the_deletion_of_its_backu
         .await
         .unwrap();
     for (node, replica) in [("s1", 0), ("s2", 1)] {
+        c.run(observed(node, 1, replica)).await.unwrap();
+    }
+    assert_eq!(c.volume("v1").await.phase, VolumePhase::Available);
+    for (node, replica) in [("s1", 0), ("s2", 1)] {
         pass(&mut c, dispatcher, &both(&[])).await;
         assert_eq!(job(&mut c, delete).await.node, None);
-        assert_eq!(backup::jobs_on(&mut c.conn, node, 4).await.unwrap().len(), 1);
-        c.run(observed(node, 1, replica)).await.unwrap();
-        assert_eq!(backup::jobs_on(&mut c.conn, node, 4).await.unwrap(), []);
+        assert_eq!(backup::jobs_on(&mut c.conn, node).await.unwrap().len(), 1);
+        let replicas = vec![(ReplicaId(replica), 0)];
+        c.run(Action::ReplicasFilled(backup::ReplicasFilled {
+            volume: id(1),
+            replicas,
+        }))
+        .await
+        .unwrap();
+        assert_eq!(backup::jobs_on(&mut c.conn, node).await.unwrap(), []);
     }
     assert_eq!(job(&mut c, JOB).await.result.unwrap().error, None);
     let restored = c.volume("v1").await;

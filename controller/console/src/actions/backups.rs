@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 use stor_client::settings::Kind::{Remote, Volume};
 
 use super::definition::{Action, DEFAULTS, Then};
-use super::field::Kind::{NameFrom, Pem, Query, Repeat, Secret, Switch, Text, YesNo};
+use super::field::Kind::{Duration, NameFrom, Pem, Query, Repeat, Secret, Switch, Text, YesNo};
 use super::field::{Field, fixed, optional, required, setting, with_placement};
 
 const ON_BACKUPS: Action = Action {
@@ -38,7 +38,7 @@ const RESTORE: Action = Action {
     id: "backup-restore",
     label: "Restore",
     title: "Restore {volume}@{backup}",
-    description: "The new volume can be attached once all its data is downloaded and verified.",
+    description: "The new volume can be attached at once. Its data arrives in the background.",
     operation: "backups_restore",
     names: &["{remote}", "{volume}", "{backup}"],
     command: "backup restore {volume}@{backup} --remote {remote}",
@@ -296,6 +296,22 @@ pub(super) const ACTIONS: &[Action] = &[
     RESTORE,
     RESTORE_INTO,
     Action {
+        id: "backup-open",
+        label: "Open",
+        title: "Look into {volume}@{backup}",
+        description: "A read-only volume shows the backup, and downloads only what is read.",
+        operation: "backups_open",
+        names: &["{remote}", "{volume}", "{backup}"],
+        command: "backup open {volume}@{backup} --remote {remote}",
+        fields: &[
+            required("name", "Name of the view", Text, "--as", "db1-view"),
+            optional("keep_seconds", "Delete it after", Duration, "--keep", "1d"),
+            OWNER,
+        ],
+        then: Then::Open("/ui/volumes/{name}"),
+        ..BACKUP_JOB
+    },
+    Action {
         id: "backup-restore-group",
         label: "Restore group",
         title: "Restore all backups of the instant of {volume}@{backup}",
@@ -378,7 +394,7 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "backup-cancel",
         label: "Cancel job",
         title: "Cancel the {kind} job of {backup}",
-        description: "The job stops. The new volume of a restore is deleted. After a restore in place, \
+        description: "The job stops. The new volume of a restore is deleted, unless it has been attached. After a restore in place, \
                       repeat it or roll the volume back.",
         operation: "backups_cancel",
         command: "backup cancel {job}",

@@ -77,7 +77,7 @@ pub(super) fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
         )
     });
     let rows = jobs.iter().take(MAX_JOBS_SHOWN).map(|job| {
-        let (backup, is_active) = (format!("{}@{}", job.volume, job.name), !job.state.is_finished());
+        let (backup, is_active) = (job.source(), !job.state.is_finished());
         let percent = u128::from(job.done_bytes) * 100 / u128::from(job.total_bytes.max(1));
         let params = [("job", job.id.as_str()), ("kind", job.kind.word()), ("backup", &backup)];
         [
@@ -87,10 +87,11 @@ pub(super) fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
                 @if let Some(target) = &job.target { (if job.in_place { " into " } else { " as " }) (widgets::link("volume", target)) }
                 @if let Some(snapshot) = &job.snapshot { div.muted { "previous content: " (text(snapshot)) } }
             },
-            remote_link(&job.remote),
+            html! { @if !job.remote.is_empty() { (remote_link(&job.remote)) } },
             badge(&job.state),
             html! {
                 @if is_active && job.total_bytes > 0 { (widgets::progress(u8::try_from(percent).unwrap_or(100).into())) }
+                @if let Some(pace) = job.pace { span.muted { (pace.to_string()) " " } }
                 @if !is_active && job.uploaded_bytes > 0 { span.muted { (bytes(job.uploaded_bytes)) " uploaded " } }
                 @else if !is_active && job.downloaded_bytes > 0 { span.muted { (bytes(job.downloaded_bytes)) " downloaded " } }
                 @if let Some(reason) = &job.reason { (widgets::sentence(reason)) }
@@ -235,6 +236,7 @@ fn backup_row(session: &Session, backup: &Backup, own_cluster: &str) -> [Markup;
             @if is_readable && backup.volume != CATALOGUE_VOLUME {
                 (button(session, "backup-restore", &params))
                 (button(session, "backup-restore-into", &in_place))
+                (button(session, "backup-open", &params))
                 @if backup.group.is_some() { div {
                     (button(session, "backup-restore-group", &params))
                     (button(session, "backup-restore-group-into", &in_place))

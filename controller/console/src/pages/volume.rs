@@ -32,6 +32,7 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
     let offer = |ids: &[&str]| html! { @for id in ids { (button(session, id, &params)) } };
     let buttons = match (&volume.deleted, &volume.target) {
         (Some(_), _) => trash::buttons(session, &volume),
+        _ if volume.view_ends.is_some() => offer(&["volume-attach", "volume-delete"]),
         (None, Some(_)) => offer(&["volume-resize", "volume-clone", "backup-create", protection]),
         (None, None) => offer(&[
             "volume-attach",
@@ -62,6 +63,7 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
                 @if volume.standby && session.may("mirrors_get") { "See the mirror " (link("mirror", name)) "." }
             }
         }
+        (source(&volume))
         @if let Some(target) = &volume.target {
             p.notice.neutral {
                 "Other hosts use this volume through the target "
@@ -87,6 +89,23 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
         }))
         (events)
     })
+}
+
+/// What a volume that fills, or a view, depends on.
+fn source(volume: &Volume) -> Markup {
+    html! {
+        @if let Some(ends) = &volume.view_ends {
+            p.notice.neutral { "This read-only view of a backup is deleted after " (widgets::time(ends)) ", once it is detached." }
+        } @else if let Some(fill) = &volume.fill {
+            div.notice.neutral {
+                "The volume can be used, and still depends on " (text(&fill.source)) ": " (fill.to_string()) ". "
+                (widgets::progress(fill.percent().into()))
+            }
+        }
+        @if let Some(reason) = volume.fill.as_ref().and_then(|fill| fill.reason.as_ref()) {
+            p.notice.warn { (widgets::sentence(reason)) }
+        }
+    }
 }
 
 fn backup_facts(session: &Session, volume: &Volume) -> Markup {

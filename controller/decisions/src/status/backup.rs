@@ -1,7 +1,7 @@
 //! The API objects of remotes, backups and backup jobs, and the health check for damaged backups.
 
 use stor_api::objects::{Backup, BackupJob, BackupJobState, Check, Remote, Severity};
-use stor_backup::job::{Summary, Task};
+use stor_backup::job::{Import, Summary, Task};
 use stor_backup::{Credentials, Entry};
 use stor_catalogue::backup::{Damage, Job};
 use stor_catalogue::{backup as row, remote};
@@ -90,7 +90,9 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
         ..BackupJob::default()
     };
     match row.task {
-        Task::Restore { target_name, .. } => job.target = Some(target_name),
+        Task::Restore { target_name, .. } | Task::Import(Import { target_name, .. }) => {
+            job.target = Some(target_name);
+        }
         Task::Overwrite(task) => {
             (job.target, job.snapshot, job.in_place) = (Some(task.target_name), task.previous, true);
         }
@@ -124,7 +126,12 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
             (job.done_bytes, job.total_bytes) = (slowest.done_bytes, slowest.total_bytes);
             let summary: Summary = serde_json::from_slice(&slowest.summary).unwrap_or_default();
             (job.read_bytes, job.uploaded_bytes) = (summary.read_bytes, summary.uploaded_bytes);
-            job.downloaded_bytes = summary.downloaded_bytes;
+            let summaries = reports
+                .iter()
+                .flat_map(|(_, status)| serde_json::from_slice::<Summary>(&status.summary));
+            job.downloaded_bytes = summaries.map(|summary| summary.downloaded_bytes).sum();
+            let statuses: Vec<_> = reports.iter().map(|(_, status)| *status).collect();
+            job.pace = super::fill::pace(&statuses).filter(|_| job.target.is_some() && !job.in_place);
             job.nodes = reports.iter().map(|(node, _)| (*node).clone()).collect();
         }
         job.reason = reports

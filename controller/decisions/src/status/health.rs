@@ -47,6 +47,12 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
             .filter_map(super::mirrors::group_health),
     );
     checks.extend(inputs.rows.iter().filter_map(super::mirrors::incomplete_restore));
+    checks.extend(
+        inputs
+            .rows
+            .iter()
+            .filter_map(|row| super::fill::health(row, inputs.observed)),
+    );
     checks.extend(super::backup::checks(inputs.damaged_backups));
     checks.extend(recovery::checks(&inputs));
     checks.extend(inputs.ca_rotation.and_then(ca_rotation::unfinished));

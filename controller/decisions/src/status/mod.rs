@@ -9,6 +9,7 @@ mod disks;
 mod duplicates;
 pub mod engine;
 mod evacuation;
+pub mod fill;
 mod fsck;
 mod health;
 mod inputs;

@@ -86,6 +86,8 @@ pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
         schedules: Vec::new(),
         standby: row.standby,
         restore_incomplete: !row.standby && row.restore.is_some(),
+        fill: super::fill::status(row, observed),
+        view_ends: row.view_ends.as_ref().map(ToString::to_string),
         effective_limits: row.ceiling.is_limited().then(|| row.effective_limits().into()),
         rules: Some(PlacementRules {
             pool: row.spec.pool.clone(),

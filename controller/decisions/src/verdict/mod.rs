@@ -36,6 +36,8 @@ pub enum Verdict {
 /// Why a copy is suspect, the least serious reason first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Doubt {
+    /// It still depends on the volume's source, unlike another in-sync replica.
+    Filling,
     /// Its pool has returned wrong data repeatedly.
     FailingDisk,
     /// Its volume has checksums, but they do not cover all of its data.
@@ -67,6 +69,7 @@ impl Verdict {
     pub fn describe(self) -> &'static str {
         match self {
             Self::Good => "is good",
+            Self::Suspect(Doubt::Filling) => "still depends on the source of the volume",
             Self::Suspect(Doubt::FailingDisk) => "is on a disk that may be failing",
             Self::Suspect(Doubt::Unverified) => "is not fully verified",
             Self::Suspect(Doubt::Differs) => "differs from another one",
@@ -124,6 +127,8 @@ pub fn of_replica(volume: &Volume, id: ReplicaId, observed: &Observations) -> Ve
         Verdict::Suspect(Doubt::Differs)
     } else if damage.unchecked.contains(&id) || was_given_up {
         Verdict::Suspect(Doubt::Unchecked)
+    } else if volume.is_filling(id) && volume.row.in_sync().any(|member| !volume.is_filling(member)) {
+        Verdict::Suspect(Doubt::Filling).max(of_disk(volume, id))
     } else {
         of_disk(volume, id)
     }
@@ -187,6 +192,9 @@ impl Objection {
                 "move that replica: storctl replica move {name} --from {node}; or keep its disk: storctl pool \
                  clear-errors {pool} --node {node}"
             ),
+            Verdict::Suspect(Doubt::Filling) => {
+                format!("wait until it is full: storctl volume describe {name}")
+            }
             Verdict::Suspect(Doubt::Differs) => {
                 format!(
                     "repair the mismatches: storctl volume scrub {name} --wait, if necessary with --prefer NODE"
@@ -233,6 +241,7 @@ pub fn objection(
     };
     let is_enough = match verdict {
         Verdict::Good => true,
+        Verdict::Suspect(Doubt::Filling) => given_up == verdict,
         Verdict::Suspect(Doubt::FailingDisk) => given_up != Verdict::Good,
         // A scrub can still show the difference, and a user can choose.
         Verdict::Suspect(Doubt::Differs) => stays.len() > 1,

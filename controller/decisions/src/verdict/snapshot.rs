@@ -123,7 +123,9 @@ impl<'a> Judged<'a> {
                 let own = self.damage().and_then(CheckState::loss);
                 own.zip(loss).is_some_and(|(own, loss)| own.is_within(loss))
             }
-            Verdict::Suspect(Doubt::Unchecked) | Verdict::Damaged(Defect::RolledBack) => false,
+            Verdict::Suspect(Doubt::Unchecked | Doubt::Filling) | Verdict::Damaged(Defect::RolledBack) => {
+                false
+            }
         }
     }
 }

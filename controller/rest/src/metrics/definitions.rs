@@ -83,6 +83,9 @@ metrics! {
         "Time of the data in the volume's last good backup.";
     BACKUP_DUE: GAUGE "stor_volume_backup_due_timestamp_seconds"
         "Planned time of the first scheduled backup that the volume does not have yet.";
+    FILL_REMAINING: GAUGE "stor_volume_fill_remaining_bytes" "Data that a restored or imported volume has yet to get from its source.";
+    FILL_RATE: GAUGE "stor_volume_fill_bytes_per_second" "Rate at which the volume gets that data.";
+    FILL_LEFT: GAUGE "stor_volume_fill_left_seconds" "Time until the volume no longer needs its source, at that rate.";
     MIRROR_DATA: GAUGE "stor_mirror_data_timestamp_seconds" "Time of the standby's data.";
     MIRROR_BEHIND: GAUGE "stor_mirror_behind" "1 if the standby's data is too old.";
     MIRROR_CONFLICT: GAUGE "stor_mirror_conflict" "1 if the mirror has two primaries.";

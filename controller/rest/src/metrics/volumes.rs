@@ -1,7 +1,7 @@
 //! The authenticated page, `/api/v1/metrics`: the volumes and tenant nodes that the caller may see.
 
 use jiff::Timestamp;
-use stor_api::objects::{Counters, Mirror, MirrorState, ReplicaState, Volume};
+use stor_api::objects::{Counters, Fill, Mirror, MirrorState, ReplicaState, Volume};
 use stor_catalogue::node;
 use stor_catalogue::volume::{self, VolumeFilter};
 use stor_cluster::cluster::Context;
@@ -25,6 +25,7 @@ pub(super) struct VolumeSample<'a> {
     pub(super) is_healthy: bool,
     pub(super) is_attached: bool,
     pub(super) resync_remaining: u64,
+    pub(super) fill: Option<Fill>,
     pub(super) last_backup: Option<Timestamp>,
     pub(super) backup_due: Option<Timestamp>,
     /// The counters of the serving attachment.
@@ -39,6 +40,7 @@ impl<'a> VolumeSample<'a> {
         let attachment = volume.attachments.first();
         Self {
             labels: labels(&row.name, row.spec.tenant.as_deref()),
+            fill: volume.fill.clone().filter(|_| volume.view_ends.is_none()),
             last_backup: last_backup_time(&volume),
             backup_due: coverage.due(&volume),
             size: volume.size_bytes,
@@ -146,6 +148,20 @@ pub(super) fn add_volumes(page: &mut Page, volumes: &[VolumeSample<'_>]) {
     };
     page.integers(metric::LAST_BACKUP, times(|volume| volume.last_backup));
     page.integers(metric::BACKUP_DUE, times(|volume| volume.backup_due));
+    let fills = |value: fn(&Fill) -> Option<u64>| {
+        volumes
+            .iter()
+            .filter_map(move |volume| Some((volume.labels.clone(), value(volume.fill.as_ref()?)?)))
+    };
+    page.integers(
+        metric::FILL_REMAINING,
+        fills(|fill| {
+            fill.pace
+                .map(|_| fill.total_bytes.saturating_sub(fill.done_bytes))
+        }),
+    );
+    page.integers(metric::FILL_RATE, fills(|fill| Some(fill.pace?.bytes_per_second)));
+    page.integers(metric::FILL_LEFT, fills(|fill| fill.pace?.seconds_left));
     let engines = volumes
         .iter()
         .flat_map(|volume| volume.engines.iter().map(move |engine| (&volume.labels, engine)));

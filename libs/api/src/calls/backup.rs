@@ -5,8 +5,8 @@
 
 use super::{Call, Method, delete, patch, post};
 use crate::objects::{
-    Backup, BackupJob, BackupPin, BackupSpec, HandOver, Page, Remote, RemoteChange, RemoteSpec, RestoreInto,
-    RestoreSpec,
+    Backup, BackupJob, BackupPin, BackupSpec, HandOver, NbdImport, Page, Remote, RemoteChange, RemoteSpec,
+    RestoreInto, RestoreSpec, ViewSpec,
 };
 
 /// Identifies a backup.
@@ -55,9 +55,13 @@ calls! {
     delete_remote(name: &str) = delete(&["remotes", name]);
     /// Starts to back up a snapshot, which is taken if it does not exist.
     create_backup(remote: &str, spec: &BackupSpec) -> BackupJob = post(&["remotes", remote, "backups"]).body(spec);
-    /// Starts to restore a backup to a new volume. If the job fails, the volume is deleted.
+    /// Starts to restore a backup to a new volume. It can be attached when it leaves the state `creating`.
     restore_backup(backup: BackupRef<'_>, spec: &RestoreSpec) -> BackupJob =
         backup.call(Method::POST, &["restore"]).body(spec);
+    /// Opens a backup as a read-only volume that downloads only what is read.
+    open_backup(backup: BackupRef<'_>, spec: &ViewSpec) -> BackupJob = backup.call(Method::POST, &["open"]).body(spec);
+    /// Starts to fill a new volume from an NBD export.
+    import_nbd(request: &NbdImport) -> BackupJob = post(&["nbd-imports"]).body(request);
     /// Starts to restore a backup into an existing, detached volume. A snapshot keeps its previous content.
     restore_backup_into(backup: BackupRef<'_>, volume: &str) -> BackupJob =
         backup.call(Method::POST, &["restore-into"]).body(&RestoreInto { volume: volume.to_owned() });

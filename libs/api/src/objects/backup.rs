@@ -152,6 +152,8 @@ pub enum BackupJobKind {
     Verify,
     /// Deletes backups, and the data that no other backup uses.
     Delete,
+    /// Fills a new volume from an NBD export. Such a job has no remote and no backup.
+    Import,
 }
 
 /// State of a backup job.
@@ -212,6 +214,9 @@ pub struct BackupJob {
     pub done_bytes: u64,
     /// Total bytes to process. 0 while that is unknown.
     pub total_bytes: u64,
+    /// While a new volume fills: how fast that goes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pace: Option<Pace>,
     /// Bytes that were read from the pool.
     pub read_bytes: u64,
     /// Bytes that were uploaded.
@@ -230,4 +235,101 @@ pub struct BackupJob {
     /// When the job ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished: Option<String>,
+}
+
+impl BackupJob {
+    /// What the job reads or writes, as in `db1@monday`.
+    pub fn source(&self) -> String {
+        match self.kind {
+            BackupJobKind::Import => "an NBD export".to_owned(),
+            _ => format!("{}@{}", self.volume, self.name),
+        }
+    }
+}
+
+/// How fast a volume fills.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Pace {
+    /// The mean of the last 20 s.
+    pub bytes_per_second: u64,
+    /// The time left at that rate. Absent while nothing arrives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seconds_left: Option<u64>,
+    /// An error has kept a replica from any progress for ten minutes. The job keeps trying.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stalled: bool,
+}
+
+impl std::fmt::Display for Pace {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/s", crate::size::format(self.bytes_per_second))?;
+        match self.seconds_left {
+            None => Ok(()),
+            Some(seconds @ ..120) => write!(f, ", {seconds} s left"),
+            Some(seconds @ ..7200) => write!(f, ", {} min left", seconds / 60),
+            Some(seconds) => write!(f, ", {} h {} min left", seconds / 3600, seconds / 60 % 60),
+        }
+    }
+}
+
+/// The state of a volume that serves while it fills. It depends on its source meanwhile.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Fill {
+    /// The ID of the job.
+    pub job: String,
+    /// The source, as in `backup db1@monday in remote offsite`.
+    pub source: String,
+    /// What the slowest replica has, out of `total_bytes`.
+    pub done_bytes: u64,
+    /// The data in the source. 0 while that is unknown.
+    pub total_bytes: u64,
+    /// How fast it fills. Absent for a view, and while no node reports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pace: Option<Pace>,
+    /// Why data does not arrive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+impl Fill {
+    /// The part that is done, from 0 to 100.
+    pub fn percent(&self) -> u8 {
+        let percent = u128::from(self.done_bytes) * 100 / u128::from(self.total_bytes.max(1));
+        u8::try_from(percent.min(100)).unwrap_or(100)
+    }
+}
+
+/// Says how far the fill is, as in `12 % of 2 TiB, 200 MiB/s, 2 h 30 min left`.
+impl std::fmt::Display for Fill {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} % of {}",
+            self.percent(),
+            crate::size::format(self.total_bytes)
+        )?;
+        self.pace.map_or(Ok(()), |pace| write!(f, ", {pace}"))
+    }
+}
+
+/// Request to open a backup as a view: a read-only volume with one replica, which downloads only what is read.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ViewSpec {
+    /// Name of the view.
+    pub name: String,
+    /// The view is deleted once this time has passed and it is detached. Default: a day. At most 30 days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_seconds: Option<u64>,
+}
+
+/// Request to create a volume from an NBD export, which must not change until the job has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NbdImport {
+    /// `nbd://HOST[:PORT][/EXPORT]`, as the storage nodes reach it.
+    pub url: String,
+    /// The volume to create. With `size_bytes` 0, it gets the size of the export. Without `sector_size`, it gets the one that
+    /// the content needs.
+    pub volume: super::VolumeSpec,
 }

@@ -383,6 +383,12 @@ pub struct Volume {
     /// Whether a restore in place has begun and not succeeded. The volume cannot be attached meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restore_incomplete: bool,
+    /// Present while replicas lack data of the backup or the NBD export that the volume was made from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fill: Option<super::Fill>,
+    /// The volume is a read-only view of a backup. It is deleted once this time has passed and it is detached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub view_ends: Option<String>,
     /// The limits in force: the lowest of `limits` and the ceilings of the tenant and the class. Absent if no
     /// ceiling applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,6 +1,7 @@
 //! Restore and verification. Both check every chunk against its ID, and mark damaged packs for the next backup.
 
 mod in_place;
+mod reader;
 mod worker;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use uuid::Uuid;
 
 pub(crate) use self::in_place::InPlace;
 pub use self::in_place::Overwrite;
+pub use self::reader::{Chunks, Reader};
 pub(crate) use self::worker::Destination;
 use self::worker::{Worker, coalesce};
 use crate::collect::collect;
@@ -27,7 +29,8 @@ use crate::volume::Volume;
 
 const CONCURRENT_DOWNLOADS: usize = 6;
 const CONCURRENT_PAGES: usize = 16;
-const HOLD_REFRESH_INTERVAL: Duration = Duration::from_hours(1);
+/// How often a reader must write its hold again.
+pub const HOLD_REFRESH_INTERVAL: Duration = Duration::from_hours(1);
 
 pub(crate) fn not_found(backup: &BackupName) -> Error {
     Error::new(
@@ -43,51 +46,71 @@ pub(crate) async fn read(
     reader: Uuid,
     destination: Destination,
 ) -> Result<Vec<Range<u64>>> {
-    let original = records::manifest_of(record)?;
-    let hold = ManifestName {
-        owner: reader,
-        role: Role::Hold,
-        ..original
-    };
+    let hold = hold_of(record, reader)?;
     let resumes = destination.sink().is_some();
-    let result = read_held(&volume, record, original, hold, destination).await;
+    let result = read_held(&volume, record, hold, destination).await;
     let kind = result.as_ref().err().map(Error::kind);
     if resumes && kind == Some(ErrorKind::Unavailable) {
         return result;
     }
-    best_effort("remove the hold", volume.delete_manifest(hold).await);
-    let backup = &record.description.backup;
-    if let Ok(current) = volume.record(backup).await
-        && current.is_none_or(|current| current.manifest != record.manifest)
-    {
-        best_effort("collect garbage", collect(&volume, &backup.volume).await);
-        if kind == Some(ErrorKind::Damaged) || result.as_ref().is_ok_and(|missing| !missing.is_empty()) {
-            return Err(not_found(backup));
-        }
+    let is_incomplete =
+        kind == Some(ErrorKind::Damaged) || result.as_ref().is_ok_and(|missing| !missing.is_empty());
+    if release(&volume, record, hold).await && is_incomplete {
+        return Err(not_found(&record.description.backup));
     }
     result
+}
+
+pub(crate) fn hold_of(record: &Record, reader: Uuid) -> Result<ManifestName> {
+    Ok(ManifestName {
+        owner: reader,
+        role: Role::Hold,
+        ..records::manifest_of(record)?
+    })
+}
+
+/// Removes a hold. Returns whether the backup has been deleted meanwhile, and then frees what only the hold has kept.
+pub(crate) async fn release(volume: &Volume, record: &Record, hold: ManifestName) -> bool {
+    best_effort("remove the hold", volume.delete_manifest(hold).await);
+    let is_deleted = is_deleted(volume, record).await;
+    if is_deleted {
+        best_effort(
+            "collect garbage",
+            collect(volume, &record.description.backup.volume).await,
+        );
+    }
+    is_deleted
+}
+
+async fn is_deleted(volume: &Volume, record: &Record) -> bool {
+    let current = volume.record(&record.description.backup).await;
+    current.is_ok_and(|current| current.is_none_or(|current| current.manifest != record.manifest))
+}
+
+/// Reads the manifest of a backup, or else the hold of an earlier attempt.
+async fn read_manifest(volume: &Volume, record: &Record, hold: ManifestName) -> Result<Arc<Manifest>> {
+    let manifest = match volume.read_manifest(records::manifest_of(record)?).await? {
+        Some(manifest) => Some(manifest),
+        None => volume.read_manifest(hold).await?,
+    };
+    let manifest = manifest.filter(|manifest| manifest.is_complete(record.description.size_bytes));
+    manifest.map(Arc::new).ok_or_else(|| {
+        let backup = &record.description.backup;
+        Error::damaged(format!(
+            "the manifest of backup {backup} is missing or does not match its record"
+        ))
+        .with_remedy("delete this backup, and use another one")
+    })
 }
 
 async fn read_held(
     volume: &Volume,
     record: &Record,
-    original: ManifestName,
     hold: ManifestName,
     destination: Destination,
 ) -> Result<Vec<Range<u64>>> {
-    let backup = &record.description.backup;
-    let manifest = match volume.read_manifest(original).await? {
-        Some(manifest) => Some(manifest),
-        None => volume.read_manifest(hold).await?,
-    };
-    let size = record.description.size_bytes;
-    let manifest = manifest.filter(|manifest| manifest.is_complete(size));
-    let manifest = Arc::new(manifest.ok_or_else(|| {
-        Error::damaged(format!(
-            "the manifest of backup {backup} is missing or does not match its record"
-        ))
-        .with_remedy("delete this backup, and use another one")
-    })?);
+    let (backup, size) = (&record.description.backup, record.description.size_bytes);
+    let manifest = read_manifest(volume, record, hold).await?;
     let has_base = destination.in_place().is_some_and(|in_place| in_place.has_base());
     let is_ahead_of_base = has_base && volume.has_manifest(hold).await?;
     // If the backup was deleted before the hold existed, its packs may be gone. That is harmless: every chunk

@@ -67,6 +67,8 @@ pub(super) struct Sent<P> {
     /// For a flush: the number of writes that the replica had acknowledged when the flush was sent.
     pub(super) covers: u64,
     pub(super) space: NoSpaceRetry,
+    /// The replica has had to wait for its source, so the latency says nothing about it (F3).
+    pub(super) awaits_source: bool,
 }
 
 /// A message to send, without the header fields that the engine fills in.
@@ -123,6 +125,7 @@ impl<P: Payload> Engine<P> {
             at: now,
             covers: peer.acked,
             space: NoSpaceRetry::NotRejected,
+            awaits_source: false,
         };
         let opens = matches!(sent.purpose, Purpose::Open | Purpose::Keepalive);
         let ready = match peer.link {
@@ -221,6 +224,9 @@ impl<P: Payload> Engine<P> {
         peer.last_response = now;
         peer.end_probe(replica, out);
         if let Some(op) = header.noticed_op() {
+            if header.flags & flags::BACKGROUND != 0 && !mutation!(SourceWaitIsLoad) {
+                peer.sent.await_source(op);
+            }
             return peer.note_progress(now, op);
         }
         let Some(sent) = peer.sent.remove(header.op) else {
@@ -333,12 +339,13 @@ impl<P: Payload> Engine<P> {
         }
         let latency = now.since(sent.at);
         let service_time = header.service_time().map_or(latency, |time| time.min(latency));
-        if sent.kind == Kind::Write {
+        if sent.kind == Kind::Write && !sent.awaits_source {
             peer.write_latency.record(now, latency);
             peer.write_service_time.record(now, service_time);
         }
         if let Purpose::Io(io) = sent.purpose
             && matches!(sent.kind, Kind::Read | Kind::Write | Kind::Flush)
+            && !sent.awaits_source
         {
             peer.counters.latency.record(latency);
             if sent.kind != Kind::Read && io.0 < FIRST_INTERNAL_IO {

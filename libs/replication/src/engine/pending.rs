@@ -35,7 +35,7 @@ impl<P> Sent<P> {
     /// latency of a flush or a discard says nothing about a queue.
     fn weight(&self) -> u64 {
         match (&self.purpose, self.kind) {
-            (Purpose::Io(_), Kind::Read | Kind::Write) => weight(self.length.into()),
+            (Purpose::Io(_), Kind::Read | Kind::Write) if !self.awaits_source => weight(self.length.into()),
             _ => 0,
         }
     }
@@ -72,6 +72,15 @@ impl<P> Pending<P> {
 
     pub(super) fn clear(&mut self) {
         *self = Self::new();
+    }
+
+    /// Takes a message out of the window, so that requests for other blocks pass it.
+    //= docs/dev/replication.md#F3
+    pub(super) fn await_source(&mut self, op: OpId) {
+        if let Some(sent) = self.messages.get_mut(&op) {
+            self.weight -= sent.weight();
+            sent.awaits_source = true;
+        }
     }
 
     /// Records that a message has been sent again or rejected at `now`, and returns it.

@@ -72,6 +72,7 @@ impl<P: Payload> Replica<P> {
             | Kind::CopySkipHole
             | Kind::CopyChanges
             | Kind::CopyGather
+            | Kind::Fill
             | Kind::Echo
             | Kind::Secondary
             | Kind::Serve => {
@@ -93,21 +94,66 @@ impl<P: Payload> Replica<P> {
             && self.superblock.maps.iter().all(Option::is_none)
             && !self.maps.dirty().any(range.regions())
             && self.is_never_written(range)
+            && self.is_fill_durable(range)
     }
 
     /// Submits a request that changes nothing to the disk.
     pub(super) fn read(&mut self, arrived: Time, conn: ConnId, header: Header, out: &mut Vec<Command<P>>) {
         let range = header.range();
+        let body = Body::None;
         let action = match header.kind {
+            Kind::Extents => match self.present_prefix(range) {
+                Ok(range) => DiskAction::Extents { range },
+                Err(missing) => {
+                    return self.reply_ok(
+                        arrived,
+                        conn,
+                        &header,
+                        Body::Bytes(extents::encode(&[missing])),
+                        out,
+                    );
+                }
+            },
+            _ if self
+                .pass_fill(
+                    Parked {
+                        conn,
+                        header,
+                        body,
+                        arrived,
+                    },
+                    out,
+                )
+                .is_none() =>
+            {
+                return;
+            }
             Kind::Read => DiskAction::Read { range },
-            Kind::Extents => DiskAction::Extents { range },
             _ => DiskAction::Digest { range },
         };
         self.disk_action(arrived, conn, header, action, out);
     }
 
     /// Submits a write whose dirty bits are durable to the disk.
-    fn write(&mut self, now: Time, conn: ConnId, header: Header, body: Body<P>, out: &mut Vec<Command<P>>) {
+    pub(super) fn write(
+        &mut self,
+        now: Time,
+        conn: ConnId,
+        header: Header,
+        body: Body<P>,
+        out: &mut Vec<Command<P>>,
+    ) {
+        let Some(Parked { body, .. }) = self.pass_fill(
+            Parked {
+                conn,
+                header,
+                body,
+                arrived: now,
+            },
+            out,
+        ) else {
+            return;
+        };
         let (range, fua) = (header.range(), header.fua());
         let action = match (header.kind, body) {
             (Kind::Write, Body::Data(data)) => DiskAction::Write { range, data, fua },
@@ -118,10 +164,15 @@ impl<P: Payload> Replica<P> {
             },
             _ => return reply(out, conn, &header, Status::Invalid),
         };
+        self.note_rewrite(range);
+        self.disk_action(now, conn, header, action, out);
+    }
+
+    /// Tells the reads that check a mismatch again that `range` is being written.
+    pub(super) fn note_rewrite(&mut self, range: ByteRange) {
         for writes in self.checksums.rereads.values_mut() {
             writes.push(range);
         }
-        self.disk_action(now, conn, header, action, out);
     }
 
     pub(super) fn disk_action(
@@ -167,6 +218,9 @@ impl<P: Payload> Replica<P> {
         result: Result<Option<P>, DiskError>,
         out: &mut Vec<Command<P>>,
     ) {
+        if self.awaits_fill_map(op, result.as_ref().map(drop).map_err(|error| *error), out) {
+            return;
+        }
         let Some(InFlight {
             conn,
             header,
@@ -347,7 +401,12 @@ impl<P: Payload> Replica<P> {
         };
         let in_flight = self.disk.values().map(|op| &op.header);
         let busy: BTreeSet<u64> = in_flight
-            .chain(self.parked.iter().map(|parked| &parked.header))
+            .chain(
+                self.parked
+                    .iter()
+                    .chain(&self.fill.waiting)
+                    .map(|parked| &parked.header),
+            )
             .filter(|header| matches!(header.kind, Kind::Write | Kind::Zero))
             .flat_map(|header| header.range().regions())
             .collect();

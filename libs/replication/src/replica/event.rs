@@ -1,5 +1,7 @@
 //! The interface between a replica and its driver: input events and output commands.
 
+use std::ops::Range;
+
 #[cfg(doc)]
 use super::Replica;
 use crate::authorization::Authorised;
@@ -103,8 +105,39 @@ pub enum Event<P> {
     /// The replica is about to be closed. It clears the dirty bits that it no longer needs, so that its next
     /// start does not treat them as the result of a crash.
     Closing,
+    /// A piece of the source has arrived. The replica answers with [`Command::PieceDone`].
+    Fetched {
+        /// The driver's number for the piece.
+        id: u64,
+        /// The piece.
+        piece: Piece<P>,
+        /// No client is known to wait for it (L3).
+        is_background: bool,
+    },
     /// The time returned by [`Replica::deadline`] was reached.
     Tick,
+}
+
+/// A part of the source of a replica that fills.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Piece<P> {
+    /// Whole blocks. The last block of the source may be short.
+    pub range: ByteRange,
+    /// What the source has there.
+    pub content: Content<P>,
+}
+
+/// The content of a [`Piece`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Content<P> {
+    /// As many bytes as the range has.
+    Data(P),
+    /// Zeroes.
+    Hole,
+    /// The data is lost. A replica with checksums stores it as damaged (K8). For any other, this is `Unobtainable`.
+    Damaged,
+    /// Waiting for the data does not help now. The reads that wait fail, and the blocks stay missing.
+    Unobtainable,
 }
 
 /// The reason why a disk operation failed.
@@ -183,6 +216,16 @@ pub enum Command<P> {
     /// Checks whether the pool has free space again. The driver reports [`Event::SpaceAvailable`] if it has.
     /// Otherwise it reports nothing, and the command is repeated later.
     CheckFreeSpace,
+    /// Gets these missing blocks from the source, because a request waits for them. The driver reports
+    /// [`Event::Fetched`]. It may drop the command, which is repeated for as long as the request waits.
+    Fetch(Range<u64>),
+    /// An [`Event::Fetched`] has been handled.
+    PieceDone {
+        /// The number of the piece.
+        id: u64,
+        /// Whether the replica has written what it needed of the piece.
+        result: Result<(), DiskError>,
+    },
 }
 
 /// An operation on the replica's data.

@@ -9,6 +9,7 @@
 //! the old bits when it is loaded. The resync then copies more than necessary, which is safe.
 
 mod checksums;
+mod fill;
 mod held;
 mod load;
 
@@ -18,11 +19,12 @@ use std::time::Duration;
 use super::StoredPage;
 use crate::bitmap::{Bitmap, split};
 use crate::ids::{ConfigSeq, ReplicaId, VolumeId};
-use crate::metadata_format::{BITS, BODY, PageId, Superblock, WORDS, encode_page};
+use crate::metadata_format::{BITS, BODY, FILL_SLOT, PageId, Superblock, WORDS, encode_page};
 use crate::range::{BLOCK, ByteRange, REGION};
 use crate::time::Time;
 use crate::wire::payloads::Roster;
 use checksums::{ChecksumMaps, Lingering};
+pub(super) use fill::FillMap;
 use held::HeldExtents;
 
 pub use held::HoldPolicy;
@@ -64,6 +66,8 @@ struct Batch {
     /// The dirty map pages in this batch, as first word index and contents. Their bits are durable once the
     /// batch is.
     dirty: Vec<(u64, Vec<u8>)>,
+    /// The same for the fill map, by page index.
+    filled: Vec<(u64, Vec<u8>)>,
     /// The pages that had no known sequence number, and are therefore written to both copies.
     first_writes: Vec<PageId>,
 }
@@ -75,6 +79,8 @@ pub(super) struct Maps {
     held: HeldExtents,
     checksums: Option<ChecksumMaps>,
     lingering: Lingering,
+    /// Present while the replica fills.
+    pub(super) fill: Option<FillMap>,
     /// Bits of dirty regions and held extents that are known to be on disk.
     durable: Bitmap,
     /// Regions that the engine has declared clean but whose bits are not cleared yet.
@@ -282,7 +288,10 @@ impl Maps {
             self.drop_slot(superblock, slot);
         }
         let slot = existing.or_else(|| superblock.maps.iter().position(Option::is_none));
-        let Some(slot) = slot else { return };
+        let is_usable = |slot: &usize| superblock.source.is_none() || *slot != usize::from(FILL_SLOT);
+        let Some(slot) = slot.filter(is_usable) else {
+            return;
+        };
         let total = Self::blocks(superblock);
         let (Some(entry), Some(slot_map)) = (superblock.maps.get_mut(slot), self.out_of_sync.get_mut(slot))
         else {
@@ -437,6 +446,7 @@ impl Maps {
         }
         self.release_idle_extents(now, &mut pages);
         self.release_settled(&mut pages);
+        pages.extend(self.fill.iter().flat_map(FillMap::lazy_pages));
         // Without pending pages, both copies of the superblock record that these maps were dropped.
         let erases = pages.is_empty() && !superblock.failed;
         if erases {
@@ -450,6 +460,7 @@ impl Maps {
             // Erasing is optional, so it is not repeated after a failure.
             pages: if erases { BTreeSet::new() } else { pages.clone() },
             dirty: Vec::new(),
+            filled: Vec::new(),
             first_writes: Vec::new(),
         };
         let mut stored = Vec::new();
@@ -470,6 +481,11 @@ impl Maps {
                     None if erases => Vec::new(),
                     None => continue,
                 },
+                PageId::Fill(index) => {
+                    let body = self.fill.as_mut().map_or_default(|fill| fill.take_page(index));
+                    batch.filled.push((index, body.clone()));
+                    body
+                }
                 PageId::Unconfirmed(_) | PageId::Occupied(_) | PageId::Table(_) | PageId::Log(_) => {
                     self.table_maps().map_or_default(|maps| maps.body(page))
                 }
@@ -477,7 +493,7 @@ impl Maps {
             let seqs = match self.seqs.get(&page) {
                 Some(seq) => seq + 1..=seq + 1,
                 // The page was not read, and a copy from an older map may have any sequence number.
-                None if !matches!(page, PageId::Superblock | PageId::Dirty(_))
+                None if !matches!(page, PageId::Superblock | PageId::Dirty(_) | PageId::Fill(_))
                     && !mutation!(OlderCopyKept) =>
                 {
                     batch.first_writes.push(page);
@@ -573,6 +589,12 @@ impl Maps {
         if succeeded {
             for (first, words) in &batch.dirty {
                 self.durable.or_bytes(*first, words);
+            }
+            if let Some(fill) = &mut self.fill {
+                batch
+                    .filled
+                    .iter()
+                    .for_each(|(index, body)| fill.page_stored(*index, body));
             }
             self.stored = self.stored.max(batch.generation);
             // Write the superblock to both copies, so that the remaining copy is not older if one is

@@ -18,6 +18,7 @@
 mod checksums;
 mod data;
 mod event;
+mod fill;
 mod maps;
 mod seal;
 mod session;
@@ -31,7 +32,7 @@ use uuid::Uuid;
 
 use crate::authorization::AttachTokenRejection;
 use crate::body::{Body, Payload};
-use crate::ids::{CacheId, ConnId, Epoch, ReplicaId, View, VolumeId};
+use crate::ids::{CacheId, ConnId, Epoch, OpId, ReplicaId, View, VolumeId};
 pub use crate::metadata_format::StoredPage;
 use crate::metadata_format::Superblock;
 use crate::pool_queue::Class;
@@ -41,7 +42,8 @@ use crate::wire::{Header, Kind, Status, flags};
 
 pub use checksums::ChecksumStatus;
 use checksums::Checksums;
-pub use event::{Command, DiskAction, DiskError, Event, SnapshotError, SnapshotProgress};
+pub use event::{Command, Content, DiskAction, DiskError, Event, Piece, SnapshotError, SnapshotProgress};
+use fill::Fill;
 use maps::Maps;
 pub use maps::{CorruptPage, HoldPolicy, LoadError, Metadata};
 use seal::Sealing;
@@ -56,6 +58,9 @@ pub const MAX_IN_FLIGHT: usize = 4096;
 /// An arbitrary value that is mixed into the cache identity after a disk failure, so that the identity
 /// changes.
 const FAILURE_CACHE_SALT: u128 = 0x5f61_696c_6564_0000_0000_0000_0000_0000;
+
+/// The connection of the replica's own disk operations. No session has it, so nothing is sent to it.
+const NO_SESSION: ConnId = ConnId(u64::MAX);
 
 #[derive(Debug)]
 struct Session {
@@ -112,6 +117,7 @@ pub struct Replica<P> {
     superblock: Superblock,
     maps: Maps,
     checksums: Checksums<P>,
+    fill: Fill<P>,
     session: Option<Session>,
     opening: Option<Opening>,
     /// Disk operations in flight, including those of earlier sessions.
@@ -190,6 +196,7 @@ impl<P: Payload> Replica<P> {
             checksums: Checksums::new(superblock.checksums, log),
             superblock,
             maps,
+            fill: Fill::default(),
             session: None,
             opening: None,
             disk: BTreeMap::new(),
@@ -238,10 +245,15 @@ impl<P: Payload> Replica<P> {
 
     /// Returns whose work the disk operation `op` is (L3).
     pub fn class_of(&self, op: u64) -> Class {
-        let header = self.disk.get(&op).map(|op| &op.header);
-        match header.filter(|header| header.flags & flags::BACKGROUND != 0) {
+        match self
+            .disk
+            .get(&op)
+            .filter(|op| op.header.flags & flags::BACKGROUND != 0)
+        {
             None => Class::Client,
-            Some(header) if matches!(header.kind, Kind::Digest | Kind::Survey) => Class::Spare,
+            Some(op) if op.conn == NO_SESSION || matches!(op.header.kind, Kind::Digest | Kind::Survey) => {
+                Class::Spare
+            }
             Some(_) => Class::Rebuild,
         }
     }
@@ -263,10 +275,15 @@ impl<P: Payload> Replica<P> {
         let leased = self.opening.as_ref().filter(|opening| opening.leased);
         let lease = leased.map(|_| self.lease.1);
         let table = self.checksums.table.as_ref().filter(|_| !self.superblock.failed);
-        [lease, self.maps.deadline(), table.and_then(Table::deadline)]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            lease,
+            self.fill.deadline(),
+            self.maps.deadline(),
+            table.and_then(Table::deadline),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Processes an event and appends the resulting commands to `out`.
@@ -306,9 +323,18 @@ impl<P: Payload> Replica<P> {
             Event::Closing => {
                 self.sealing = Sealing::Idleness;
                 self.maps.release_now(now);
+                self.fill.flush_now(now);
                 self.checksums.table.iter_mut().for_each(|table| table.close(now));
             }
+            Event::Fetched {
+                id,
+                piece,
+                is_background,
+            } => self.fetched(now, (id, piece), is_background, out),
             Event::Tick => {}
+        }
+        if self.maps.fill.is_some() {
+            self.poll_fill(now, out);
         }
         self.begin_snapshots(out);
         self.try_promise(now, out);
@@ -364,7 +390,7 @@ impl<P: Payload> Replica<P> {
         if header.view.epoch != session.epoch && !mutation!(ViewNotChecked) {
             return reply(out, conn, &header, Status::WrongView);
         }
-        let queued = self.parked.len() + self.waiting.len() + self.snapshots.len();
+        let queued = self.parked.len() + self.waiting.len() + self.snapshots.len() + self.fill.waiting.len();
         if self.disk.len() + queued >= MAX_IN_FLIGHT {
             out.push(Command::Drop { conn });
             return self.disconnected(conn);
@@ -377,6 +403,21 @@ impl<P: Payload> Replica<P> {
             return reply(out, conn, &header, Status::WrongView);
         }
         self.serve(now, conn, header, body, out);
+    }
+
+    /// Returns the header for one of the replica's own disk operations.
+    fn own_header(&self, kind: Kind) -> Header {
+        Header {
+            kind,
+            flags: 0,
+            volume: self.volume,
+            replica: self.id,
+            view: self.superblock.view,
+            op: OpId(0),
+            offset: 0,
+            length: 0,
+            status: Status::Ok,
+        }
     }
 
     /// Sends a success response and renews the read lease, counted from the arrival of the request.

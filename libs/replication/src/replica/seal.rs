@@ -3,12 +3,11 @@
 //! Its dirty regions must stay dirty, because they may differ from the other replicas. But once their data and their
 //! entries are durable, no entry is stale. The seal records that, so that the next load confirms what a crash would not.
 
-use super::{Command, DiskAction, DiskError, Replica, Table};
+use super::{Command, DiskAction, DiskError, NO_SESSION, Replica, Table};
 use crate::body::Payload;
 use crate::checksum::Mode;
-use crate::ids::{ConnId, OpId};
 use crate::time::Time;
-use crate::wire::{Header, Kind, Status};
+use crate::wire::Kind;
 
 /// What the seal waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -33,20 +32,14 @@ impl<P: Payload> Replica<P> {
         }
         match self.sealing {
             Sealing::Idleness if self.session.is_none() && self.disk.is_empty() => {
-                let header = Header {
-                    kind: Kind::Flush,
-                    flags: 0,
-                    volume: self.volume,
-                    replica: self.id,
-                    view: self.superblock.view,
-                    op: OpId(0),
-                    offset: 0,
-                    length: 0,
-                    status: Status::Ok,
-                };
                 self.sealing = Sealing::Flush(self.next_disk);
-                // No session has this connection, so nothing is sent to it.
-                self.disk_action(now, ConnId(u64::MAX), header, DiskAction::Flush, out);
+                self.disk_action(
+                    now,
+                    NO_SESSION,
+                    self.own_header(Kind::Flush),
+                    DiskAction::Flush,
+                    out,
+                );
             }
             Sealing::Table
                 if self.checksums.table.as_ref().is_some_and(Table::is_stored)

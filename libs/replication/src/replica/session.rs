@@ -121,7 +121,7 @@ impl<P: Payload> Replica<P> {
         } else {
             usize::from(mutation!(DrainAllButOne))
         };
-        let busy = self.disk.len() > ignored;
+        let busy = self.disk.len() - self.fill.operations() > ignored;
         if opening.leased || busy || !(self.maps.stored(opening.stored_at) || mutation!(FenceNotStored)) {
             return;
         }
@@ -216,6 +216,7 @@ impl<P: Payload> Replica<P> {
         self.parked.clear();
         self.waiting.clear();
         self.snapshots.clear();
+        self.fill.waiting.clear();
     }
 
     /// Ends the session and releases the engine's lease.

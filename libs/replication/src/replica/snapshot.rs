@@ -23,6 +23,9 @@ impl<P: Payload> Replica<P> {
         let Some(snapshot) = id(&body) else {
             return reply(out, conn, &header, Status::Invalid);
         };
+        if self.maps.fill.is_some() {
+            return reply(out, conn, &header, Status::SnapshotFailed);
+        }
         if header.kind == Kind::MaySnapshot {
             return self.disk_action(now, conn, header, DiskAction::MaySnapshot(snapshot), out);
         }

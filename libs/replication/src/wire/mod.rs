@@ -159,6 +159,9 @@ codes!(
         /// Reads parts of `length` bytes at `offset` of the opened snapshot replica: the data of the [`crate::extents`] in
         /// the payload. The response carries them, after a hash of [`DIGEST`] bytes of the whole range's checksums.
         CopyGather = 30,
+        /// Sent by another satellite that fills a replica of the volume, to share what either has fetched. Both payloads
+        /// belong to the agents.
+        Fill = 31,
         /// Sent by a secondary attachment to have this node relay its requests to the primary engine, which
         /// keeps a connection to the node (H5). `offset` is the process number and `op` the attempt number;
         /// both increase. The payload is a token for forwarding.
@@ -255,7 +258,7 @@ pub mod flags {
     /// For `Write` and `Zero`: mark the range as damaged. For `Read`: return damaged data too; the response keeps
     /// the flag only if it does (K8).
     pub const DAMAGED: u16 = 512;
-    /// No client waits for the request (L3).
+    /// No client waits for the request (L3). In a progress notice: the request waits for the source (F3).
     pub const BACKGROUND: u16 = 1024;
     /// In the response to a `Write` or `Flush`: `offset` is the [service time](super::Header::service_time).
     pub const LOADED: u16 = 2048;
@@ -336,6 +339,14 @@ impl Header {
             offset: op.0,
             length: 0,
             status: Status::Ok,
+        }
+    }
+
+    /// Builds a progress notice which says that the request `op` waits for the source of a replica that fills (F3).
+    pub fn source_notice(volume: VolumeId, replica: ReplicaId, op: OpId) -> Self {
+        Self {
+            flags: flags::REPLY | flags::BACKGROUND,
+            ..Self::progress_notice(volume, replica, op)
         }
     }
 
@@ -534,6 +545,7 @@ impl Framed {
             (Kind::CopyInspect, true) => {
                 u64::from(self.payload) == u64::from(data) + u64::from(data) / SECTOR
             }
+            (Kind::Fill, is_reply) => is_reply || self.payload <= MAX_CONTROL,
             (Kind::Echo, false) => self.payload.max(header.length) <= MAX_ECHO,
             (Kind::CopyGather, true) => self.payload as usize <= data as usize + DIGEST,
             (Kind::Extents | Kind::CopyChanges, true) | (Kind::CopyGather, false) => {

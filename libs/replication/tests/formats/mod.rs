@@ -19,7 +19,7 @@ use stor_replication::ids::{
 };
 use stor_replication::log_bounds::LogBounds;
 use stor_replication::metadata_format::{
-    BODY, DataFormat, FormatError, PAGE, PageCopy, PageId, SLOTS, Superblock, VERSION, decode_copy,
+    BODY, DataFormat, FormatError, PAGE, PageCopy, PageId, SLOTS, Source, Superblock, VERSION, decode_copy,
     decode_superblock, encode_page, newest,
 };
 use stor_replication::range::MAX_VOLUME;
@@ -47,6 +47,7 @@ fn superblock() -> Superblock {
         damaged: SectorRuns::default(),
         log: LogBounds::default(),
         is_sealed: false,
+        source: None,
         size: SIZE,
         lineage: Lineage(Uuid::from_u128(0xabcd)),
         fence: Epoch(12),
@@ -431,4 +432,34 @@ proptest! {
         let decoded = Superblock::decode(&[superblock().encode(), tail].concat()).unwrap();
         prop_assert_eq!(Superblock { format: None, ..decoded }, superblock());
     }
+}
+
+#[test]
+fn version_4_encoding_is_unchanged() {
+    let source = Source {
+        id: Uuid::from_u128(0xfeed),
+        size: SIZE - 4096,
+    };
+    let filling = Superblock {
+        source: Some(source),
+        ..superblock()
+    };
+    let mut written = page(0, &filling);
+    assert_eq!(
+        (written[4], Superblock::decode(&written[64..])),
+        (4, Some(filling))
+    );
+    assert_eq!(source.map_range().start, PageId::OutOfSync(6, 0).offset(false));
+    written.extend(*encode_page(PageId::Fill(0), VOLUME, REPLICA, 0, &[0b101]));
+    if let Ok(path) = std::env::var("STOR_WRITE_FIXTURE") {
+        std::fs::write(path, &written).unwrap();
+    }
+    assert_eq!(
+        VERSION, 4,
+        "a new format version needs its own fixture, and the earlier ones must still open"
+    );
+    assert!(
+        written == include_bytes!("version-4.bin"),
+        "the format changed without a new version"
+    );
 }

@@ -15,6 +15,8 @@ mod c3_scrub_repair;
 mod c4_report_before_repair;
 mod c5_scrub_rate_limit;
 mod extents;
+mod f1_fill_model;
+mod f3_source_wait;
 mod flapping;
 mod full_resync;
 mod g1_sparse_resync;

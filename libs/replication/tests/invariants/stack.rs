@@ -378,7 +378,11 @@ impl Node {
                 disk.damage.retain(|_, _| !self.damage_is_transient);
                 Event::DiskDone { op, result }
             }
-            Command::Reply { .. } | Command::Drop { .. } | Command::CheckFreeSpace => return None,
+            Command::Reply { .. }
+            | Command::Drop { .. }
+            | Command::CheckFreeSpace
+            | Command::Fetch(_)
+            | Command::PieceDone { .. } => return None,
         })
     }
 }

@@ -28,7 +28,7 @@
     reason = "test code"
 )]
 
-mod blocks;
+pub(crate) mod blocks;
 mod checks;
 mod checksums;
 mod control_plane;

@@ -198,6 +198,7 @@ impl World {
                 }
             }
             Command::Drop { conn } => self.close_at_replica(conn.0),
+            Command::Fetch(_) | Command::PieceDone { .. } => panic!("no replica fills"),
             Command::CheckFreeSpace => {
                 let delay = self.rng.log_uniform(30, 4 * MS);
                 self.after(delay, SimEvent::FreeSpaceChecked(node, process));

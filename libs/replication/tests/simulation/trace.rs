@@ -53,7 +53,9 @@ pub(crate) fn replica_event(event: &replica::Event<Data>) -> String {
             )
         }
         replica::Event::ExtentsFound { op, extents } => format!("extents {op} {}", holes(extents)),
-        replica::Event::TableStored { .. } | replica::Event::Checksums(_) => format!("{event:?}"),
+        replica::Event::TableStored { .. }
+        | replica::Event::Checksums(_)
+        | replica::Event::Fetched { .. } => format!("{event:?}"),
         replica::Event::TableRead { index, .. } => format!("table page {index} read"),
         replica::Event::Digested { op, digests, .. } => {
             let summary = digests
@@ -80,6 +82,7 @@ pub(crate) fn replica_command(command: &replica::Command<Data>) -> String {
             body,
         } => format!("c{conn} {}", header(of, body)),
         replica::Command::ReadTable { index, count } => format!("read {count} table pages from {index}"),
+        replica::Command::Fetch(_) | replica::Command::PieceDone { .. } => format!("{command:?}"),
         replica::Command::CheckFreeSpace => "check free space".to_owned(),
         replica::Command::Drop { conn } => format!("drop c{conn}"),
         replica::Command::Disk { op, action } => match action {

@@ -472,6 +472,7 @@ pub(super) fn is_no_space(event: &Event<Data>) -> bool {
         | Event::TableRead { .. }
         | Event::Checksums(_)
         | Event::Closing
+        | Event::Fetched { .. }
         | Event::Tick => None,
     };
     error == Some(&DiskError::NoSpace)

@@ -307,7 +307,8 @@ impl Loop<'_> {
 
     /// Routes a request to the replica that it names. An Open binds the connection to that replica.
     fn request(&mut self, id: ConnId, header: Header, body: Body<Data>) {
-        if is_snapshot_read(header.kind) || matches!(header.kind, Kind::Secondary | Kind::Serve) {
+        if is_snapshot_read(header.kind) || matches!(header.kind, Kind::Secondary | Kind::Serve | Kind::Fill)
+        {
             return self.drop_conn(id, "snapshot or relay request on a replica connection");
         }
         let key = (header.volume, header.replica);
@@ -434,6 +435,11 @@ impl Loop<'_> {
         }
         for conn in effects.drop.drain(..) {
             self.drop_conn(conn, "replaced by another connection");
+        }
+        for blocks in effects.fetches.drain(..) {
+            if let Some(fetcher) = self.shared.fetcher(key.0) {
+                fetcher.fetch(blocks);
+            }
         }
         if std::mem::take(&mut effects.check_free_space) {
             self.check_free_space(key);

@@ -70,6 +70,9 @@ impl Loop<'_> {
         for (key, finding) in inbox.findings {
             self.close_faulty(key, finding);
         }
+        for (key, request) in inbox.fills {
+            self.fill_request(key, request);
+        }
         for pool in inbox.full_pools {
             self.reclaim_space_in(&pool);
         }

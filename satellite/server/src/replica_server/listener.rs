@@ -4,11 +4,12 @@
 //! thread of that volume. Relay connections and snapshot readers use no replica and stay here, so their limits
 //! apply to the whole node. Handshakes never delay replica I/O.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Reactor};
@@ -27,6 +28,7 @@ use stor_satellite_storage::pool::store::ReplicaStore;
 
 use super::connections::{ACCEPT, Connections, KIND, MAX_CONNECTIONS, RECV, SEND};
 use super::event_loop::{RESULT_QUEUE_CAPACITY, now, wait};
+use super::fill::PeerAnswer;
 use super::handshake::Handshakes;
 use super::relay::Relay;
 use super::shared::{Handover, Shared};
@@ -69,6 +71,9 @@ pub(super) struct Listener<'a> {
     pub(super) reads: (SyncSender<ReadDone>, Receiver<ReadDone>),
     /// The number of read threads whose connections have closed.
     pub(super) reads_abandoned: usize,
+    /// The connections whose request a job that fills a replica has not answered, and the answers of such jobs.
+    pub(super) awaiting_jobs: HashSet<ConnId>,
+    pub(super) job_answers: Arc<Mutex<Vec<PeerAnswer>>>,
     /// Forwards requests between secondaries and their primary engines.
     pub(super) relay: Relay,
     /// Rate limit for log messages about connections that could not be accepted or did not authenticate.
@@ -108,6 +113,8 @@ impl<'a> Listener<'a> {
             readers: HashMap::new(),
             reads: sync_channel(RESULT_QUEUE_CAPACITY),
             reads_abandoned: 0,
+            awaiting_jobs: HashSet::new(),
+            job_answers: Arc::default(),
             relay: Relay::default(),
             rejection_log: LogLimiter::default(),
         })
@@ -134,6 +141,7 @@ impl<'a> Listener<'a> {
         }
         self.tick();
         self.process_snapshot_reads();
+        self.send_job_answers();
         for (conn, error) in self.conns.flush(&mut self.reactor, &self.pool) {
             self.drop_conn(conn, &error.to_string());
         }
@@ -254,8 +262,8 @@ impl<'a> Listener<'a> {
     /// the connection.
     fn handles(&self, id: ConnId, header: &Header) -> bool {
         let is_reader = is_snapshot_read(header.kind) || self.readers.contains_key(&id);
-        let is_echo = header.kind == Kind::Echo;
-        self.conns.get(id).is_some() && (is_reader || is_echo || self.relay.handles(id, header.kind))
+        let needs_no_replica = matches!(header.kind, Kind::Echo | Kind::Fill);
+        self.conns.get(id).is_some() && (is_reader || needs_no_replica || self.relay.handles(id, header.kind))
     }
 
     fn request(&mut self, id: ConnId, header: Header, body: Body<Data>) {
@@ -265,6 +273,8 @@ impl<'a> Listener<'a> {
             self.drop_conn(id, "unexpected request on a snapshot connection");
         } else if self.relay.handles(id, header.kind) {
             self.relay_message(id, header, body);
+        } else if header.kind == Kind::Fill {
+            self.fill_request(id, header, &body);
         } else {
             self.echo(id, &header);
         }
@@ -338,6 +348,7 @@ impl<'a> Listener<'a> {
         if self.conns.close(id, reason, &mut self.reactor).is_some() {
             self.handshakes.forget(id);
             self.leaving.remove(&id);
+            self.awaiting_jobs.remove(&id);
             self.forget_reader(id);
             self.remove_endpoint(id);
         }

@@ -16,6 +16,7 @@ mod disk_turns;
 mod engine_activity;
 mod event_loop;
 mod file_check;
+mod fill;
 mod free_space;
 mod handshake;
 mod lifecycle;
@@ -49,7 +50,7 @@ use stor_attach_token::Keyring;
 use stor_device::{ReactorError, Waker};
 use stor_host::lock;
 use stor_replication::ids::{Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
-use stor_replication::metadata_format::{DataFormat, Superblock};
+use stor_replication::metadata_format::{DataFormat, Source, Superblock};
 use stor_replication::replica::{CacheBudget, ChecksumStatus};
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_storage::pool::opened_files::OpenedFiles;
@@ -61,6 +62,7 @@ use thiserror::Error;
 use self::shared::Shared;
 
 pub use self::engine_activity::EngineActivity;
+pub use self::fill::{Fetcher, FillState, FillTarget, Reply};
 
 /// Upper limit for the number of data threads.
 pub const MAX_DATA_THREADS: usize = 64;
@@ -148,6 +150,8 @@ pub struct SuperblockInfo {
     pub milestone: Milestone,
     /// The recorded format.
     pub format: Option<DataFormat>,
+    /// The source, while the replica fills.
+    pub source: Option<Source>,
 }
 
 impl From<&Superblock> for SuperblockInfo {
@@ -159,6 +163,7 @@ impl From<&Superblock> for SuperblockInfo {
             in_sync: superblock.in_sync.clone(),
             milestone: superblock.milestone,
             format: superblock.format.clone(),
+            source: superblock.source,
         }
     }
 }

@@ -139,13 +139,13 @@ fn superblock_info(slot: &Slot) -> Option<SuperblockInfo> {
 }
 
 /// The report fields that a step can change, limited to those that are cheap to copy.
-pub(super) fn change_key(served: &Served) -> (View, Epoch, usize, bool, u64, EngineActivity) {
+pub(super) fn change_key(served: &Served) -> (View, Epoch, usize, [bool; 2], u64, EngineActivity) {
     let superblock = served.core().superblock();
     (
         superblock.view,
         superblock.fence,
         superblock.in_sync.len(),
-        superblock.failed,
+        [superblock.failed, superblock.source.is_some()],
         served.core().size(),
         served.activity.current,
     )

@@ -24,6 +24,7 @@ use stor_satellite_storage::pool::store::ReplicaStore;
 use super::authorize::Authorizer;
 use super::connections::{ConnectionLimit, ConnectionPermit};
 use super::event_loop::Key;
+use super::fill::{Fetcher, FillRequest};
 use super::free_space::SpaceChecks;
 use super::placement::Placement;
 use super::resync_slots::ResyncSlots;
@@ -41,6 +42,7 @@ pub(super) struct Shared {
     pub(super) peers: OnceLock<stor_satellite_network::peer_tls::Peers>,
     /// The snapshot replicas that other nodes may read; consumed by the listener thread.
     pub(super) readable_snapshots: Mutex<Option<BTreeMap<SnapshotReplicaKey, ReplicaStore>>>,
+    pub(super) fetchers: Mutex<HashMap<VolumeId, Arc<dyn Fetcher>>>,
     /// The number of replicas being opened in each pool. Restores from snapshots are counted separately.
     pub(super) opening: Mutex<HashMap<(PathBuf, bool), usize>>,
     pub(super) space_checks: Mutex<SpaceChecks>,
@@ -78,6 +80,8 @@ pub(super) struct Inbox {
     pub(super) wanted: Option<(u64, BTreeMap<Key, Option<ReplicaSpec>>)>,
     /// The replicas to close for a fault in their files.
     pub(super) findings: BTreeMap<Key, Finding>,
+    /// What the jobs that fill replicas ask. Each limits its own.
+    pub(super) fills: Vec<(Key, FillRequest)>,
     /// The snapshot replicas to abort.
     pub(super) unwanted: BTreeSet<SnapshotReplicaKey>,
     /// The pools in which a write on another thread ran out of space.
@@ -164,6 +168,7 @@ impl Shared {
             connections: ConnectionLimit::default(),
             peers: OnceLock::new(),
             readable_snapshots: Mutex::default(),
+            fetchers: Mutex::default(),
             opening: Mutex::default(),
             space_checks: Mutex::default(),
             resync_slots: Arc::default(),

@@ -86,6 +86,7 @@ impl Node {
             source: None,
             relative: None,
             downloaded: false,
+            fills_from: None,
             format: None,
             checksums: None,
             cache: CacheId(Uuid::from_u128(4)),

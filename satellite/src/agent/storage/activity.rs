@@ -147,7 +147,7 @@ impl Storage {
                     .get(key)
                     .is_some_and(|report| is_idle(report, wanted.size))
                 && !self.abandoned.contains(key)
-                && self.backups.progress_of(*key).is_none()
+                && self.backups.fills.progress_of(*key).is_none()
                 && self.imports.progress_of(*key).is_none()
                 && self.imports.outcome(*key).is_none()
                 && pool(&wanted.pool).is_some_and(|pool| {

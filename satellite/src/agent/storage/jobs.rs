@@ -139,7 +139,7 @@ impl Storage {
                     Some((*key, Work::Create))
                 }
                 ReplicaAction::Serve | ReplicaAction::Create { .. } => Some((*key, Work::Prepare)),
-                ReplicaAction::Delete if self.backups.is_writing(*key) || self.imports.is_using(*key) => None,
+                ReplicaAction::Delete if self.imports.is_using(*key) => None,
                 // Wait until the replica server has closed the files.
                 ReplicaAction::Delete
                     if self.reports.contains_key(key)

@@ -237,9 +237,14 @@ impl Storage {
             .filter(|(_, replica)| replica.import.is_some());
         let imported = imported.map(|(key, replica)| (*key, replica.clone())).collect();
         let imports_changed = self.imports.reconcile(&imported, &stores);
-        let changed = self.backups.reconcile(&self.desired, &stores) || rebuilds_changed || imports_changed;
+        let server = self.server.as_ref();
+        let fills_changed = server.is_some_and(|server| self.backups.fills.reconcile(&self.desired, server));
+        let changed = self.backups.reconcile(&self.desired, &stores)
+            || rebuilds_changed
+            || imports_changed
+            || fills_changed;
         if changed {
-            // Run the pool jobs to detect the rebuilt snapshot replicas and to complete the downloaded replicas.
+            // Run the pool jobs to detect the rebuilt snapshot replicas and to create the replicas that awaited data.
             self.start_all();
         }
         changed
@@ -271,11 +276,11 @@ impl Storage {
         self.backups.status()
     }
 
-    /// Whether a replica must not be created yet, because its data has not arrived from a backup or an import.
+    /// Whether a replica must not be created yet, because its source is not open or its import has not arrived.
     fn awaits_download(&self, key: Key, replica: &DesiredReplica) -> bool {
         replica.awaits_data
             && !self.inventory.was_created(key.0, key.1)
-            && !self.backups.is_downloaded(key)
+            && self.backups.fills.source_of(key).is_none()
             && self.imports.outcome(key) != Some(&Ok(()))
     }
 

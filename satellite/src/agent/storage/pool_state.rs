@@ -260,6 +260,7 @@ mod tests {
             source: None,
             relative: None,
             awaits_data: false,
+            serves_early: false,
             format: None,
             checksums: None,
             import: None,

@@ -253,6 +253,7 @@ impl Storage {
                 status.size_bytes = about.size;
                 status.milestone = about.milestone.0;
                 status.lineage = about.lineage.to_string();
+                status.fills_from = about.source.map_or_default(|source| source.id.to_string());
             }
             let about = report.superblock.as_ref().filter(|_| self.desired.recovering);
             status.stored = about.map(|about| stored_metadata(about, &wanted.pool));
@@ -265,7 +266,9 @@ impl Storage {
         }
         if let Some(progress) = self
             .backups
+            .fills
             .progress_of(key)
+            .filter(|_| wanted.awaits_data)
             .or_else(|| self.imports.progress_of(key))
         {
             (status.done_bytes, status.total_bytes) = progress;
@@ -291,7 +294,10 @@ impl Storage {
         let work =
             last_result.and_then(|last_result| last_result.as_ref().ok()?.replicas.get(&key)?.as_ref().ok());
         status.allocated_bytes = work.map_or(0, |work| work.allocated);
-        let served = report.map(|report| &report.state);
+        let must_be_full = wanted.awaits_data && !wanted.serves_early && !status.fills_from.is_empty();
+        let served = report
+            .map(|report| &report.state)
+            .filter(|state| !must_be_full || **state != ReplicaState::Ready);
         let (state, error) = match (wanted.action, served) {
             (ReplicaAction::Delete, _) if self.deleted.contains(&key) => (Reported::Deleted, String::new()),
             (ReplicaAction::Serve | ReplicaAction::Create { .. }, Some(_))

@@ -57,6 +57,7 @@ impl Storage {
             ReplicaAction::Create { in_sync } if !self.inventory.was_created(key.0, key.1) => Some(in_sync),
             _ => None,
         };
+        let fills_from = self.backups.fills.source_of(key).filter(|_| wanted.awaits_data);
         ReplicaSpec {
             volume: key.0,
             replica: key.1,
@@ -76,7 +77,8 @@ impl Storage {
                 .relative
                 .filter(|_| matches!(report.snapshots, SnapshotMethod::Reflink | SnapshotMethod::Thin))
                 .map(|relative| report.store.path_of(relative)),
-            downloaded: wanted.awaits_data,
+            downloaded: wanted.awaits_data && fills_from.is_none(),
+            fills_from,
             snapshots: snapshots_with_action(&self.desired, key, SnapshotAction::Create),
             cache: report.cache,
         }
@@ -152,6 +154,7 @@ impl Storage {
                 .is_none_or(|report| report.state == ReplicaState::Opening)
         };
         self.rebuilds.any_running()
+            || self.backups.fills.any_opening()
             || self.checks.any_running()
             || self.activity.volumes().any(|volume| {
                 self.specs

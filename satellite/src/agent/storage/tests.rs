@@ -50,6 +50,7 @@ fn desired(pool: &Path, key: Key, action: ReplicaAction) -> Desired {
         source: None,
         relative: None,
         awaits_data: false,
+        serves_early: false,
         format: None,
         checksums: None,
         import: None,

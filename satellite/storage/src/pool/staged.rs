@@ -1,5 +1,5 @@
-//! Staged data: a replica or snapshot replica that is filled under a temporary name, by an import, a restore or
-//! a snapshot rebuild.
+//! Staged data: a replica or snapshot replica that is filled under a temporary name, by an import or a snapshot
+//! rebuild.
 //!
 //! Staged data is never served, found or adopted. It survives a restart, and the next attempt resumes with it. A
 //! snapshot replica gets its final name from [`ReplicaStore::publish_snapshot`]. A replica gets it from
@@ -41,22 +41,19 @@ pub struct Staged {
     pub data: ReplicaData,
     /// The temporary path, for messages.
     pub path: PathBuf,
-    /// Whether the data is known to read as zeroes: it is neither resumed nor cloned.
-    pub is_blank: bool,
     /// The base that the data is a new clone of, if the ranges that it shares with the snapshot need no comparison. A
     /// snapshot has passed on its table. The clone of a replica has an empty one, and must be read.
     pub base: Option<Base>,
 }
 
 impl Staged {
-    pub(super) fn open(path: PathBuf, size: u64, is_blank: bool) -> Result<Self, String> {
+    pub(super) fn open(path: PathBuf, size: u64) -> Result<Self, String> {
         let failed = |action, error| format!("cannot {action} {}: {error}", path.display());
         let mut data = ReplicaData::open_to_write(&path).map_err(|error| failed("open", error))?;
         data.resize(size).map_err(|error| failed("resize", error))?;
         Ok(Self {
             data,
             path,
-            is_blank,
             base: None,
         })
     }
@@ -122,8 +119,8 @@ impl ReplicaStore {
             }
         };
         prepared
-            .map(|(path, is_new)| {
-                Staged::open(path, size, is_new)?
+            .map(|path| {
+                Staged::open(path, size)?
                     .in_background(self.background(key.0))
                     .with_table(Place::of_staged_replica(self, key), size, checksums)
             })
@@ -165,7 +162,7 @@ impl ReplicaStore {
                 let path = file::stage::unpublish(&self.snapshot_path(key), discard)?;
                 let bases = bases.iter().map(|base| (*base, self.path_of(*base)));
                 let base = file::stage::snapshot(pool, (key.0, key.2), &path, bases)?;
-                Staged::open(path, size, false).map(|staged| Staged { base, ..staged })
+                Staged::open(path, size).map(|staged| Staged { base, ..staged })
             }
             Location::Thin(store) => {
                 lvm::stage::unpublish(store, key, discard).map_err(|error| error.to_string())?;

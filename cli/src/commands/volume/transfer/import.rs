@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::ValueHint;
 use futures_util::{StreamExt as _, stream};
 use stor_api::client::Error;
-use stor_api::objects::{Volume, VolumeState};
+use stor_api::objects::{NbdImport, Volume, VolumeState};
 use stor_api::transfer::{
     ContentChecksum, ImportRequest, ImportSummary, NAME_BUSY, Transfer, TransferState, data_runs, volume_size,
 };
@@ -19,7 +19,8 @@ use tokio::sync::mpsc;
 use super::session::Session;
 use super::source::Source;
 use super::{CHUNKS_IN_FLIGHT, Chunk, FormatArg, Summary, blocking, cipher, unpack};
-use crate::commands::volume::placement::PlacementArgs;
+use crate::commands::backup::fill;
+use crate::commands::volume::{self, placement::PlacementArgs};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::existing::IfExists;
@@ -36,7 +37,8 @@ pub(crate) struct ImportArgs {
     /// Name of the new volume
     #[arg(value_parser = parse::volume_name)]
     name: String,
-    /// Image file or block device, which may be compressed with gzip, xz or zstd; `-` reads standard input
+    /// Image file or block device, which may be compressed with gzip, xz or zstd; `-` reads standard input, and
+    /// nbd://HOST[:PORT][/EXPORT] is read by the storage nodes
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
     /// Size of the volume, which a pipe must fill; without it, a pipe is first copied to a temporary file
@@ -55,6 +57,9 @@ pub(crate) struct ImportArgs {
     /// File with the key or passphrase of the new volume
     #[arg(long, value_name = "FILE", requires = "encrypt", value_hint = ValueHint::FilePath)]
     key_file: Option<PathBuf>,
+    /// With an NBD export: return as soon as the volume can be attached; it goes on filling
+    #[arg(long)]
+    background: bool,
     #[command(flatten)]
     placement: PlacementArgs,
     #[command(flatten)]
@@ -90,7 +95,18 @@ fn require_match(volume: &Volume, args: &ImportArgs) -> Result<(), Failure> {
 }
 
 pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
+    if let Some(url) = args.file.to_str().filter(|text| is_nbd_url(text)) {
+        let url = url.to_owned();
+        return import_nbd(context, &url, args).await;
+    }
     let name = &args.name;
+    if args.background {
+        return Err(
+            Failure::new(Exit::Usage, "--background needs an NBD export").help(
+                "serve the image with `qemu-nbd --read-only --persistent --shared=0`, and pass nbd://HOST",
+            ),
+        );
+    }
     let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
     // Fail before a pipe is consumed or an image is converted.
     match context.client.volume(name).await {
@@ -173,6 +189,33 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
             done.checksum
         )
     })
+}
+
+/// Also true for the schemes with TLS or a unix socket, which the cluster refuses with the reason.
+fn is_nbd_url(text: &str) -> bool {
+    text.split_once("://")
+        .is_some_and(|(scheme, _)| scheme.trim().to_ascii_lowercase().starts_with("nbd"))
+}
+
+async fn import_nbd(context: &Context, url: &str, args: ImportArgs) -> Result<(), Failure> {
+    if args.encrypt || args.format.is_some() || args.allow_external_files {
+        let title = "an NBD export is taken as it is, without --encrypt, --format or --allow-external-files";
+        return Err(Failure::new(Exit::Usage, title).help("omit that option, or import an image file"));
+    }
+    let existing = volume::check_existing(context, &args.name, args.if_exists.of_copy()).await?;
+    let volume = args
+        .placement
+        .request(args.name.clone(), args.size.map_or(0, |size| size.bytes))?;
+    let jobs = context
+        .send(
+            calls::import_nbd(&NbdImport {
+                url: url.to_owned(),
+                volume,
+            })
+            .returning(),
+        )
+        .await?;
+    fill::follow(context, jobs, (existing, url), args.background).await
 }
 
 fn too_large(name: &str, size: u64) -> Failure {

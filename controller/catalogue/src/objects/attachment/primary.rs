@@ -27,6 +27,11 @@ impl Apply<'_> {
             Purpose::User => Intent::Attach,
             Purpose::Maintenance => Intent::Maintain,
         })?;
+        if volume.view_ends.is_some() && attach.purpose == Purpose::User && !attach.read_only {
+            return Err(volume
+                .object()
+                .wrong_state("is a view of a backup; attach it with --read-only"));
+        }
         self.attach(volume, attach).await
     }
 

@@ -31,6 +31,9 @@ pub struct BackupRestore {
     pub record: Record,
     /// The volume to create. It must be at least as large as the backup.
     pub new: NewVolume,
+    /// The volume is a view of the backup until this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub view_ends: Option<Time>,
 }
 
 /// How a job ended.

@@ -82,7 +82,24 @@ impl Apply<'_> {
 
     pub(crate) async fn finish_backup_job(&mut self, end: &JobEnd) -> ApplyResult {
         let job = self.job_on(end.id, end.node.as_deref()).await?;
-        self.conclude(&job, &end.result).await?;
+        let volume = self.filled_by(&job).await?;
+        match volume
+            .as_ref()
+            .and_then(|volume| Some((volume, volume.fill.as_deref()?)))
+        {
+            Some((volume, fill)) if end.found_damage && fill.damage.is_none() => {
+                self.accept_damage(
+                    volume,
+                    fill.clone(),
+                    end.result.error.as_deref().unwrap_or_default(),
+                )
+                .await?;
+            }
+            Some((volume, _)) if !volume.is_unused() => {
+                return Err(volume.object().wrong_state("may be in use"));
+            }
+            _ => self.conclude(&job, &end.result).await?,
+        }
         self.update_backup_damage(&job, end).await?;
         if end.found_rival
             && let Some(volume) = volume::volume(self.conn, VolumeId(subjects(&job.task).0)).await?
@@ -167,6 +184,18 @@ impl Apply<'_> {
         if job.result.is_some() {
             return Ok(Outcome::Unchanged);
         }
+        if let Some(volume) = self
+            .filled_by(&job)
+            .await?
+            .filter(|one| one.fill.is_some() && !one.only_shows_its_source())
+        {
+            let state = format!(
+                "has been attached and may hold new data, so its job ends only with it: storctl volume {} {}",
+                if volume.is_hidden() { "purge" } else { "delete" },
+                volume.name
+            );
+            return Err(volume.object().wrong_state(state));
+        }
         self.conclude(&job, &JobResult::failed("the job was cancelled"))
             .await?;
         self.discard_upload(&job).await?;
@@ -192,8 +221,8 @@ impl Apply<'_> {
 
     /// Ends a job. A restore can only fail in this way, and its volume is deleted with it.
     async fn conclude(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
-        if let Task::Restore { target_name, .. } = &job.task {
-            self.delete_unrestored_volume(target_name, job, result).await
+        if let Some(volume) = self.filled_by(job).await? {
+            self.delete_unrestored_volume(&volume.name, job, result).await
         } else {
             self.record_job_end(job, result).await?;
             self.update_recent_backups(job, result).await?;
@@ -222,14 +251,22 @@ impl Apply<'_> {
         self.delete_volume(name, None, false).await.map(drop)
     }
 
-    /// Ends the restore of a volume, if it has one, because the volume has become available or is being deleted.
+    /// Ends the restore of a volume, if it has one, because the volume is being deleted, or has become available and does
+    /// not fill.
     pub(crate) async fn end_restore(&mut self, volume: VolumeId, is_available: bool) -> ApplyResult<()> {
-        let Some(job) = backup::restore_of(self.conn, volume)
-            .await?
-            .filter(|job| job.result.is_none())
-        else {
+        let Some(job) = backup::restore_of(self.conn, volume).await? else {
             return Ok(());
         };
+        let fills = self
+            .filled_by(&job)
+            .await?
+            .is_some_and(|volume| volume.fill.is_some());
+        if fills && !is_available {
+            self.store_fill(volume, None).await?;
+        }
+        if job.result.is_some() || fills && is_available {
+            return Ok(());
+        }
         let result = if is_available {
             JobResult::default()
         } else {
@@ -248,7 +285,7 @@ impl Apply<'_> {
         self.run(TRIM_BACKUP_JOBS, MAX_FINISHED_JOBS).await
     }
 
-    async fn record_job_end(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
+    pub(super) async fn record_job_end(&mut self, job: &Job, result: &JobResult) -> ApplyResult<()> {
         self.store_job_end(job, result).await?;
         if let Some(node) = &job.node {
             self.touch(node).await?;
@@ -263,6 +300,7 @@ impl Apply<'_> {
             Task::Backup(_) if is_repeated => ("backup-created", "already complete, so nothing was copied"),
             Task::Backup(_) => ("backup-created", "created"),
             Task::Restore { .. } | Task::Overwrite(_) => ("backup-restored", "restored"),
+            Task::Import(import) => return self.report_import(&import.target_name, result).await,
             Task::Verify(_) => ("backup-verified", "verified"),
             Task::Delete(deletion) if deletion.only_unfinished => return Ok(()),
             Task::Delete(_) => ("backup-deleted", "deleted"),
@@ -326,7 +364,11 @@ impl Apply<'_> {
         }
         match &job.task {
             Task::Backup(description) => self.release_snapshots(description, result.error.is_none()).await,
-            Task::Restore { .. } | Task::Verify(_) | Task::Delete(_) | Task::Overwrite(_) => Ok(()),
+            Task::Restore { .. }
+            | Task::Verify(_)
+            | Task::Delete(_)
+            | Task::Overwrite(_)
+            | Task::Import(_) => Ok(()),
         }
     }
 

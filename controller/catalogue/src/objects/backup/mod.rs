@@ -5,9 +5,10 @@
 //! ```
 //!
 //! A restore to a new volume has no node of its own: every node with a replica works on it. It ends in the
-//! transaction in which that volume becomes available or is deleted, so an unfilled volume always has its job.
+//! transaction in which the last replica is recorded as full or the volume is deleted, so an unfilled volume always has its job.
 
 mod commands;
+mod fill;
 mod in_place;
 mod job;
 mod request;
@@ -24,9 +25,15 @@ use uuid::Uuid;
 use crate::Time;
 use crate::db::{Loading, Result, json, query, statements, uuid};
 pub use commands::*;
+pub use fill::*;
 use job::ASSIGN_BACKUP_JOB;
 use request::subjects;
 pub use trash::*;
+
+/// Maximum number of volumes that serve while they fill on one node. Further ones stay `creating`.
+const MAX_FILLS_PER_NODE: u64 = 256;
+/// Maximum number of restores on one node that were requested below [`crate::feature_version::FILLS`].
+const MAX_DOWNLOADS_PER_NODE: u64 = 4;
 
 statements! {
     BACKUP_JOB = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
@@ -47,11 +54,12 @@ statements! {
         WHERE ended IS NULL AND (node IS NOT NULL OR target IS NOT NULL) ORDER BY id";
     BACKUP_JOBS_ON = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
         FROM backup_jobs WHERE ended IS NULL AND node = ? ORDER BY id";
-    /// The oldest `?2` restores for which node `?1` has a replica to fill.
+    /// The oldest `?2` restores for which node `?1` has a replica to fill, among those whose volumes serve meanwhile (`?3`) or not.
     RESTORE_JOBS_ON = "SELECT id, remote, task, volume_name, names, tenant, node, created, COALESCE(result, 'null') AS result \
         FROM backup_jobs j INDEXED BY backup_jobs_queue \
-        WHERE ended IS NULL AND target IS NOT NULL AND EXISTS (SELECT 1 FROM replicas r \
-        WHERE r.volume = j.target AND r.node = ?1 AND r.phase = 'creating') ORDER BY id LIMIT ?2";
+        WHERE ended IS NULL AND target IS NOT NULL AND EXISTS (SELECT 1 FROM replicas r JOIN volumes v ON v.id = r.volume \
+        WHERE r.volume = j.target AND r.node = ?1 AND IIF(?3, r.replica IN (SELECT value FROM json_each(v.fill, '$.replicas')), \
+        v.fill IS NULL AND r.phase = 'creating')) ORDER BY id LIMIT ?2";
     RESTORE_TARGETS = "SELECT target FROM backup_jobs INDEXED BY backup_jobs_queue \
         WHERE ended IS NULL AND target IS NOT NULL";
     /// Up to `?2` queued jobs after `?1` that wait for no other job. A volume's backups start in order. Only one
@@ -155,6 +163,7 @@ pub fn kind_of(task: &Task) -> BackupJobKind {
     match task {
         Task::Backup(_) => BackupJobKind::Backup,
         Task::Restore { .. } | Task::Overwrite(_) => BackupJobKind::Restore,
+        Task::Import(_) => BackupJobKind::Import,
         Task::Verify(_) => BackupJobKind::Verify,
         Task::Delete(_) => BackupJobKind::Delete,
     }
@@ -206,15 +215,13 @@ pub fn running_jobs(conn: &mut SqliteConnection) -> Loading<'_, Vec<Job>> {
     query(RUNNING_BACKUP_JOBS, ()).all(conn)
 }
 
-/// Loads the jobs that a node must run now, with the oldest `max_restores` of its restores.
-pub fn jobs_on<'a>(
-    conn: &'a mut SqliteConnection,
-    node: &'a str,
-    max_restores: u64,
-) -> Loading<'a, Vec<Job>> {
+/// Loads the jobs that a node must run now, with the oldest of its restores.
+pub fn jobs_on<'a>(conn: &'a mut SqliteConnection, node: &'a str) -> Loading<'a, Vec<Job>> {
     Box::pin(async move {
         let mut jobs: Vec<Job> = query(BACKUP_JOBS_ON, node).all(conn).await?;
-        jobs.extend::<Vec<Job>>(query(RESTORE_JOBS_ON, (node, max_restores)).all(conn).await?);
+        for (limit, serves) in [(MAX_FILLS_PER_NODE, true), (MAX_DOWNLOADS_PER_NODE, false)] {
+            jobs.extend::<Vec<Job>>(query(RESTORE_JOBS_ON, (node, limit, serves)).all(conn).await?);
+        }
         Ok(jobs)
     })
 }

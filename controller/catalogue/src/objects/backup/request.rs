@@ -3,13 +3,13 @@
 use stor_api::objects::{BackupJobKind, CATALOGUE_VOLUME, SCHEDULE_PROPERTY};
 use stor_backup::job::Task;
 use stor_backup::{BackupName, Description, Run};
-use stor_replication::ids::{SnapshotId, VolumeId};
+use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use super::{BackupRestore, NewBackup, NewJob};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, query, statements};
-use crate::feature_version::GRANTED_ACCESS;
+use crate::feature_version::{FILLS, GRANTED_ACCESS};
 use crate::objects::snapshot::{self, Snapshot};
 use crate::objects::tenant;
 use crate::objects::volume::{self, VolumePhase};
@@ -214,7 +214,11 @@ impl Apply<'_> {
     }
 
     pub(crate) async fn restore_backup(&mut self, job: &NewJob<BackupRestore>) -> ApplyResult {
-        let BackupRestore { record, new } = &job.subject;
+        let BackupRestore {
+            record,
+            new,
+            view_ends,
+        } = &job.subject;
         let source = &record.description;
         let object = Object::new(Kind::Volume, &new.name);
         self.require_remote(&job.remote).await?;
@@ -224,7 +228,8 @@ impl Apply<'_> {
             self.reject_foreign_volume(&volume)?;
             let earlier = backup::restore_of(self.conn, volume.row.volume).await?;
             let restored = earlier.as_ref().and_then(|job| job.task.description());
-            if restored.is_some_and(|one| one.snapshot_id == source.snapshot_id) && volume.spec == new.spec {
+            let is_alike = volume.spec == new.spec && volume.view_ends.is_some() == view_ends.is_some();
+            if restored.is_some_and(|one| one.snapshot_id == source.snapshot_id) && is_alike {
                 return Ok(Outcome::Unchanged);
             }
             let difference = format!(
@@ -248,8 +253,21 @@ impl Apply<'_> {
             target_name: new.name.clone(),
         };
         self.insert_backup_job((job.id, &job.remote), &task).await?;
+        if self.feature_version >= FILLS {
+            self.begin_fill(
+                job,
+                &task,
+                (0..).take(new.placements.len()).map(ReplicaId).collect(),
+            )
+            .await?;
+        }
+        let mut relation = "being restored from";
+        if let Some(ends) = view_ends {
+            self.make_view(new.id, ends).await?;
+            relation = "a view of";
+        }
         let message = format!(
-            "Volume {} is being restored from backup {} in remote {}.",
+            "Volume {} is {relation} backup {} in remote {}.",
             new.name, source.backup, job.remote
         );
         self.info("backup-restoring", &object, &message).await?;
@@ -267,10 +285,6 @@ impl Apply<'_> {
             .into_iter()
             .map(|(backup, snapshot)| (backup.name, snapshot.to_string()))
             .unzip();
-        let target = match task {
-            Task::Restore { target, .. } => Some(target),
-            Task::Backup(_) | Task::Verify(_) | Task::Delete(_) | Task::Overwrite(_) => None,
-        };
         let values = (
             id,
             remote,
@@ -280,7 +294,7 @@ impl Apply<'_> {
             first.volume,
             names.join(","),
             snapshots.join(","),
-            target,
+            task.filled_volume(),
             task.run().map(|run| run.schedule_id),
             first.tenant,
             self.at,
@@ -295,6 +309,13 @@ pub(super) fn subjects(task: &Task) -> (Uuid, Vec<(BackupName, Uuid)>) {
     match task {
         Task::Backup(description) => of(description),
         Task::Restore { record, .. } | Task::Verify(record) => of(&record.description),
+        Task::Import(import) => {
+            let name = BackupName {
+                volume: import.target_name.clone(),
+                ..BackupName::default()
+            };
+            (import.target, vec![(name, Uuid::nil())])
+        }
         Task::Overwrite(task) => of(&task.record.description),
         Task::Delete(deletion) => (deletion.volume_id, deletion.backups.clone()),
     }

@@ -38,7 +38,7 @@ statements! {
         WHERE ?1 IS NULL OR name = ?1 ORDER BY name";
     /// The parameters are the cursor, a class, a JSON object of required properties, the limit, a volume name, and
     /// the key and value of the property that adds a volume. Two of class, properties and volume name are NULL.
-    SCHEDULE_VOLUMES = "SELECT v.name FROM volumes v WHERE v.name > ?1 AND v.retired = 0 \
+    SCHEDULE_VOLUMES = "SELECT v.name FROM volumes v WHERE v.name > ?1 AND v.retired = 0 AND v.view_ends IS NULL \
         AND (v.phase = 'available' OR v.phase = 'creating' AND v.former IS NOT NULL) \
         AND (v.class = ?2 AND COALESCE(v.properties ->> '$.\"stor/copy-of\"', v.name) = v.name \
         OR ?3 IS NOT NULL AND NOT EXISTS (SELECT 1 FROM json_each(?3) w WHERE NOT EXISTS (\
@@ -95,7 +95,8 @@ pub struct Schedule {
 impl Schedule {
     /// [`Self::covers`] for a row.
     pub fn covers_volume(&self, volume: &Volume) -> bool {
-        self.covers(&volume.name, volume.spec.class.as_deref(), &volume.properties)
+        volume.view_ends.is_none()
+            && self.covers(&volume.name, volume.spec.class.as_deref(), &volume.properties)
     }
 
     /// Whether the target is this volume or its class. That is the decision of an operator, whereas a tenant sets the

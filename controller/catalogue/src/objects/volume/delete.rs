@@ -42,7 +42,6 @@ impl Apply<'_> {
         let snapshots = self.ensure_no_live_snapshots(&volume).await?;
         self.remove_failed_snapshots(&snapshots).await?;
         self.drop_secondaries(&volume).await?;
-        self.end_restore(volume.row.volume, false).await?;
         self.replace_with_tombstones(&volume, force).await?;
         let mut nodes: Vec<&str> = volume.row.replicas.values().map(|m| m.node.as_str()).collect();
         nodes.sort_unstable();
@@ -76,6 +75,7 @@ impl Apply<'_> {
 
     /// Deletes a volume's rows and creates tombstones for its replicas.
     async fn replace_with_tombstones(&mut self, volume: &Volume, force: &ForcedDelete) -> ApplyResult<()> {
+        self.end_restore(volume.row.volume, false).await?;
         self.create_tombstones(volume, force).await?;
         for statement in [DELETE_REPLICAS, DELETE_ATTACHMENT, DELETE_SCRUB, DELETE_VOLUME] {
             self.run(statement, volume.row.volume).await?;

@@ -145,7 +145,39 @@ impl Volume {
             .filter(|(position, _)| *position > 0)
             .filter_map(|(position, state)| Some((position, self.rejection(state)?)));
         let first = rejections.min_by_key(|(position, _)| *position);
-        first.map_or(Ok(()), |(_, rejection)| Err(rejection))
+        let first = first.map(|(_, rejection)| rejection);
+        first
+            .or_else(|| self.rejection_for_source(intent))
+            .map_or(Ok(()), Err)
+    }
+
+    /// The rejection for a volume that fills, or is a view.
+    fn rejection_for_source(&self, intent: Intent) -> Option<ApplyError> {
+        let needs_all_data = matches!(
+            intent,
+            Intent::Snapshot
+                | Intent::RollBack
+                | Intent::RestoreInPlace
+                | Intent::Demote
+                | Intent::RejoinAside
+        );
+        let outlasts_view = matches!(
+            intent,
+            Intent::Export | Intent::Protect | Intent::Resize | Intent::ChangeReplicas
+        );
+        if self.view_ends.is_some() && (needs_all_data || outlasts_view) {
+            return Some(
+                self.object()
+                    .wrong_state("is only a view of a backup; for a volume, run `storctl backup restore`"),
+            );
+        }
+        let is_incomplete = needs_all_data && self.row.in_sync().any(|replica| self.is_filling(replica));
+        let fill = self.fill.as_ref().filter(|_| is_incomplete)?;
+        let state = format!(
+            "still fills from {}; wait for that: storctl backup jobs {} --watch",
+            fill.source, fill.job
+        );
+        Some(self.object().wrong_state(state))
     }
 
     /// The rejection for a state, if the volume is in it.

@@ -24,6 +24,7 @@ use uuid::Uuid;
 use crate::Time;
 use crate::db::words;
 use crate::objects::attachment::{Attach, Attachment, FencedAttachment, Purpose};
+use crate::objects::backup::Fill;
 use crate::objects::checksums::{ChecksumPhase, Damage, SnapshotCheck};
 use crate::objects::class::{ClassTimeouts, StoredClassSpec};
 use crate::objects::expendable::Item;
@@ -93,6 +94,10 @@ pub struct Volume {
     pub standby: bool,
     /// A restore into the volume that is running or has not completed.
     pub restore: Option<Box<RestoreState>>,
+    /// Present while replicas lack data of the source that the volume was made from.
+    pub fill: Option<Box<Fill>>,
+    /// The volume is a read-only view of a backup, and is deleted after this time.
+    pub view_ends: Option<Time>,
     /// Sector size and encryption.
     pub format: VolumeFormat,
     /// A rollback to a snapshot is in progress and can still be undone.

@@ -15,7 +15,7 @@ statements! {
     /// `?` is a JSON list of volume ids. The sixth column lists the replicas of a steady volume, and is NULL for
     /// any other.
     OUTLINES = "SELECT i.value, v.id IS NOT NULL, v.epoch, v.config, v.owner, \
-        CASE WHEN v.phase = 'available' AND v.doubt = 0 AND v.retired = 0 AND v.grow_to IS NULL AND v.restore IS NULL \
+        CASE WHEN v.phase = 'available' AND v.doubt = 0 AND v.retired = 0 AND v.grow_to IS NULL AND v.restore IS NULL AND v.fill IS NULL \
         AND IIF(v.owner IS NULL, a.volume IS NULL, a.purpose = 'user' AND a.detaching = 0) \
         AND NOT EXISTS (SELECT 1 FROM guests WHERE volume = v.id) \
         AND v.checksums IS NOT 'converting' AND v.damage = '{}' \

@@ -54,6 +54,7 @@ statements! {
         AND COALESCE(json_extract(v.properties, '$.\"stor/locality\"') = 'best-effort', \
         (SELECT c.locality FROM classes c WHERE c.name = v.class), 0) \
         AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.volume = v.id AND r.node = v.owner)";
+    VOLUME_IDS_ENDED_VIEWS = "SELECT id FROM volumes WHERE view_ends <= ? AND owner IS NULL AND phase = 'available' AND doubt = 0";
     VOLUME_IDS_OF_CLASS = "SELECT id FROM volumes WHERE class = ?";
     TRASH_IDS_PAGE = "SELECT id FROM volumes INDEXED BY volumes_trash WHERE trash IS NOT NULL AND name > ?1 \
         AND (?2 IS NULL OR tenant = ?2) ORDER BY name LIMIT ?3";
@@ -80,6 +81,7 @@ statements! {
         (SELECT g.name FROM targets g WHERE g.volume = v.id) AS target, \
         IIF(v.former IS NULL, NULL, (SELECT n.name FROM replicas r CROSS JOIN snapshots n ON n.id = r.source_snapshot \
         WHERE r.volume = v.id AND r.phase = 'creating')) AS rollback_source, \
+        COALESCE(v.fill, 'null') AS fill, v.view_ends, \
         COALESCE(v.restore, 'null') AS restore, EXISTS (SELECT 1 FROM mirrors WHERE volume = v.id AND standby) AS standby, \
         (SELECT json_group_array(json_object('since', o.since, 'name', o.name, 'time', o.time, \
         'keep_seconds', o.keep_seconds)) FROM overwritten o WHERE o.volume = v.id) AS overwritten, \
@@ -159,6 +161,8 @@ pub enum VolumeFilter<'a> {
     MaybeStale,
     /// Volumes that a restore job overwrites.
     Restoring,
+    /// The detached views of backups whose time has ended by then.
+    EndedViews(&'a Time),
 }
 
 impl FromRow<'_, SqliteRow> for Volume {
@@ -207,6 +211,8 @@ impl FromRow<'_, SqliteRow> for Volume {
             target: row.try_get("target")?,
             standby: row.try_get("standby")?,
             restore: json(row, "restore")?,
+            fill: json(row, "fill")?,
+            view_ends: row.try_get("view_ends")?,
             protected: row.try_get("protected")?,
             deletion_deferred: row.try_get("retired")?,
             trash: json(row, "trash")?,
@@ -386,6 +392,7 @@ pub fn volumes_matching<'a>(
             VolumeFilter::AttachedPage { after, limit } => query(VOLUME_IDS_ATTACHED_PAGE, (after, limit)),
             VolumeFilter::FirstInUse(count) => query(VOLUME_IDS_FIRST_IN_USE, count),
             VolumeFilter::Class(class) => query(VOLUME_IDS_OF_CLASS, class),
+            VolumeFilter::EndedViews(now) => query(VOLUME_IDS_ENDED_VIEWS, now),
             VolumeFilter::TrashPage { tenant, after, limit } => query(TRASH_IDS_PAGE, (after, tenant, limit)),
             VolumeFilter::InTrash(name) => query(TRASH_IDS_CALLED, name),
             VolumeFilter::ScrubRunning => query(VOLUME_IDS_SCRUB_RUNNING, ()),

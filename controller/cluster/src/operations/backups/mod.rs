@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod backup_deletion;
 pub mod backup_owners;
+pub mod fill;
 pub mod pin;
 pub mod remote;
 pub(crate) mod remote_request;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
-use stor_backup::job::{Failure, History, HistoryQuery, Operation, Reply, Request, Response};
+use stor_backup::job::{Export, Failure, History, HistoryQuery, Operation, Reply, Request, Response};
 use stor_backup::site::{Claim, Exchange, Sites};
-use stor_backup::{Listing, Pins, Query};
+use stor_backup::{Listing, Pins, Query, Settings};
 use stor_catalogue::command::By;
 use stor_catalogue::node::{self, NodeKind};
 use stor_catalogue::remote::StoredRemoteSpec;
@@ -42,6 +42,29 @@ pub(in crate::operations) async fn list(
 /// Sets or removes pins.
 pub(super) async fn pin(ctx: &Context, remote: &StoredRemoteSpec, pins: Pins) -> Result<()> {
     read(ctx, remote, Operation::Pin(pins)).await.map(drop)
+}
+
+/// Examines an NBD export.
+pub(super) async fn examine(ctx: &Context, url: &str) -> Result<Export> {
+    let export = StoredRemoteSpec {
+        settings: Settings {
+            url: url.to_owned(),
+            ..Settings::default()
+        },
+        ..StoredRemoteSpec::default()
+    };
+    let reply = read(ctx, &export, Operation::Examine).await?;
+    reply.export.ok_or_else(|| {
+        OperationError::invalid("the node has not examined the export; upgrade the satellites")
+    })
+}
+
+/// What a message calls the subject of a request. Only an NBD export has no name.
+fn subject(remote: &StoredRemoteSpec) -> String {
+    match remote.name.as_str() {
+        "" => "the NBD export".to_owned(),
+        name => format!("remote {name}"),
+    }
 }
 
 /// Performs an operation that needs no principal, because nothing is proposed.
@@ -165,10 +188,7 @@ async fn nodes(ctx: &Context, remote: &StoredRemoteSpec, started: Instant) -> Re
             || !matches!(timeout_at(started + TIMEOUT, reports.changed()).await, Ok(Ok(())))
         {
             return Err(OperationError::Remote(Explanation::boxed(
-                format!(
-                    "cannot access remote {}: no storage node is available",
-                    remote.name
-                ),
+                format!("cannot access {}: no storage node is available", subject(remote)),
                 "Storage nodes access the remote on behalf of the controllers.",
                 "bring a storage node online",
             )));
@@ -223,7 +243,7 @@ async fn ask(
             None => format!("The request was made from node {node}."),
         };
         OperationError::Remote(Explanation::boxed(
-            format!("cannot access remote {}: {message}", remote.name),
+            format!("cannot access {}: {message}", subject(remote)),
             detail,
             remedy,
         ))

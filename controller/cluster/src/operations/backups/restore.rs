@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::BoxFuture;
 use stor_api::name;
 use stor_api::objects::{CATALOGUE_VOLUME, COPY_OF_PROPERTY, RestoreSpec};
+use stor_backup::job::Task;
 use stor_backup::{Query, Record};
 use stor_catalogue::Action;
 use stor_catalogue::backup::{self, BackupRestore};
-use stor_catalogue::outcome::Kind;
-use stor_catalogue::volume::{self, NewVolume, StoredVolumeSpec};
+use stor_catalogue::volume::{NewVolume, StoredVolumeSpec};
 use stor_decisions::drbd_device;
 use stor_replication::volume_row::MAX_REPLICAS;
 
 use super::backup::{Address, Queued, find_record, is_in_trash, new_job};
 use super::remote_request::{self, MAX_PAGE};
-use super::{backup_owners, remote};
+use super::{backup_owners, fill, remote};
 use crate::cluster::Context;
 use crate::operations::group::{self, Scope};
 use crate::operations::snapshots::{copies, restore::volume_spec};
@@ -40,6 +40,19 @@ pub fn restore<'a>(
         group::require_no_size(spec.size_bytes, scope)?;
         name::check(name::Kind::Volume, &spec.name).map_err(OperationError::invalid)?;
         let records = find_volume_records(ctx, address, scope).await?;
+        if let [record] = &records[..] {
+            let task = |target| Task::Restore {
+                record: record.clone(),
+                target,
+                target_name: spec.name.clone(),
+            };
+            let is_source = |id| id == record.description.snapshot_id;
+            if let Some(queued) =
+                fill::resume(ctx, (&spec.name, address.remote), is_source, task, options).await?
+            {
+                return Ok(queued);
+            }
+        }
         let names = group::names(
             records.iter().map(|one| &one.description.backup.volume),
             &spec.name,
@@ -47,19 +60,19 @@ pub fn restore<'a>(
         let mut all = Vec::new();
         for (mut record, name) in records.iter().cloned().zip(names.clone()) {
             name::check(name::Kind::Volume, &name).map_err(OperationError::invalid)?;
-            let source = &mut record.description;
-            // The new volume gets the record's properties, and these belong to the device of the old one.
-            source
-                .properties
-                .retain(|key, _| !drbd_device::is_property(key) && key != COPY_OF_PROPERTY);
-            if spec.class.is_none() && name != source.backup.volume {
-                copies::leave_selectors(&mut ctx.read_view().await?, &mut source.properties).await?;
-            }
+            leave_properties(ctx, &mut record, &name, spec.class.is_none()).await?;
             let (own, properties) = (record.clone(), &properties);
             let action = move |mut new: NewVolume| {
                 let record = own.clone();
                 new.properties.extend(properties.clone());
-                Action::RestoreBackup(Box::new(new_job(address.remote, BackupRestore { record, new })))
+                Action::RestoreBackup(Box::new(new_job(
+                    address.remote,
+                    BackupRestore {
+                        record,
+                        new,
+                        view_ends: None,
+                    },
+                )))
             };
             let spec = RestoreSpec { name, ..spec.clone() };
             all.push(volume_for(ctx, (address.remote, &record), (&spec, None), action).await?);
@@ -76,20 +89,26 @@ pub fn restore<'a>(
             Done::Planned(plan) => return Ok(Queued::Planned(plan)),
             Done::Applied(outcome) => outcome,
         };
-        let (mut view, mut jobs) = (ctx.read_view().await?, Vec::new());
-        for name in &names {
-            let missing = || OperationError::not_found(Kind::Volume, name);
-            let volume = volume::volume_named(view.rows(), name)
-                .await?
-                .ok_or_else(missing)?;
-            jobs.push(
-                backup::restore_of(view.rows(), volume.row.volume)
-                    .await?
-                    .ok_or_else(missing)?,
-            );
-        }
-        Ok(Queued::of(jobs, scope, outcome))
+        Ok(Queued::of(fill::jobs_of(ctx, &names).await?, scope, outcome))
     })
+}
+
+/// Removes the properties of a record that the new volume `name` does not get.
+pub(super) async fn leave_properties(
+    ctx: &Context,
+    record: &mut Record,
+    name: &str,
+    inherits_class: bool,
+) -> Result<()> {
+    let source = &mut record.description;
+    // These belong to the device of the old volume.
+    source
+        .properties
+        .retain(|key, _| !drbd_device::is_property(key) && key != COPY_OF_PROPERTY);
+    if inherits_class && name != source.backup.volume {
+        copies::leave_selectors(&mut ctx.read_view().await?, &mut source.properties).await?;
+    }
+    Ok(())
 }
 
 /// The name of the backup that is restored without the rest of its group, if that is so.

@@ -61,7 +61,7 @@ pub async fn draft_deletion(
     expect: Option<u64>,
     snapshots: WithSnapshots,
 ) -> Result<Option<Action>> {
-    if volume.phase == VolumePhase::Deleting || volume.is_unused() {
+    if volume.phase == VolumePhase::Deleting || volume.is_unused() || volume.only_shows_its_source() {
         return Ok(None);
     }
     let keep = keep(ctx, view, volume.spec.class.as_deref(), &volume.properties).await?;

@@ -35,8 +35,16 @@ routes! { routes() -> ();
         /// Start a job that downloads a backup and checks every chunk. The job fails if one is damaged.
         backups_verify: POST "remotes/{remote}/backups/{volume}/{name}/verify" [Operator, Tenant] volume_backups::verify
             -> 202 BackupJob | 200 BackupJob = "The job already exists";
-        /// Create a volume from a backup. The volume is `creating` until its job is done, and is deleted if the job fails.
+        /// Create a volume from a backup. It can be attached when it leaves the state `creating`, and fills until its job ends.
+        ///
+        /// It is deleted if the job fails before that.
         backups_restore: POST "remotes/{remote}/backups/{volume}/{name}/restore" [Operator, Tenant] volume_backups::restore
+            -> 202 BackupJob | 200 BackupJob = "The job already exists";
+        /// Open a backup as a view: a read-only volume that downloads only what is read, and is deleted after a time.
+        backups_open: POST "remotes/{remote}/backups/{volume}/{name}/open" [Operator, Tenant] volume_backups::open
+            -> 202 BackupJob | 200 BackupJob = "The job already exists";
+        /// Create a volume from an NBD export, which the storage nodes read. It fills like a restored one.
+        backups_import_nbd: POST "nbd-imports" [Admin] volume_backups::import_nbd
             -> 202 BackupJob | 200 BackupJob = "The job already exists";
         /// Restore a backup into an existing, detached volume, and keep its previous content in a snapshot.
         ///
@@ -61,7 +69,9 @@ routes! { routes() -> ();
         backups_jobs: GET "backup-jobs" [Viewer, Tenant] volume_backups::jobs -> 200 Page<BackupJob>;
         /// Get a backup job.
         backups_job: GET "backup-jobs/{job}" [Viewer, Tenant] volume_backups::job -> 200 BackupJob;
-        /// Cancel a backup job. A cancelled restore deletes its volume. A finished job is returned unchanged.
+        /// Cancel a backup job. A finished job is returned unchanged.
+        ///
+        /// This deletes the new volume of a restore, and is refused once that has been attached.
         backups_cancel: DELETE "backup-jobs/{job}" [Operator, Tenant] volume_backups::cancel -> 200 BackupJob;
     }
     "mirrors" {

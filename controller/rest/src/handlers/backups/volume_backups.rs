@@ -6,7 +6,9 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{BackupJob, BackupPin, BackupSpec, CATALOGUE_VOLUME, Page, RestoreInto, RestoreSpec};
+use stor_api::objects::{
+    BackupJob, BackupPin, BackupSpec, CATALOGUE_VOLUME, NbdImport, Page, RestoreInto, RestoreSpec, ViewSpec,
+};
 use stor_backup::Query;
 use stor_catalogue::api_token::Role;
 use stor_catalogue::outcome::Kind;
@@ -14,12 +16,12 @@ use stor_catalogue::{Action, Outcome, backup as rows};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::Options;
 use stor_cluster::operations::backups::backup::{self, Address, Queued, Shelf};
-use stor_cluster::operations::backups::{backup_deletion, pin, restore, restore_in_place};
+use stor_cluster::operations::backups::{backup_deletion, fill, pin, restore, restore_in_place};
 use stor_cluster::operations::group::Scope;
 use stor_decisions::status;
 
 use crate::auth::authorize::{Authorized, Requirement};
-use crate::extract::{Body, Change, List, ListParams, Named, Params, PathParams, flag};
+use crate::extract::{Body, Change, List, ListParams, Mutation, Named, Params, PathParams, flag};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, applied, change, dry_run, page};
 use crate::routes::content::{Description, Input};
@@ -200,6 +202,18 @@ pub(super) async fn restore(request: OnBackup, Body(spec): Body<RestoreSpec>) ->
         request.options,
     );
     Ok(respond(&request.ctx, queued.await?))
+}
+
+pub(super) async fn open(request: OnBackup, Body(spec): Body<ViewSpec>) -> HandlerResult {
+    let queued = fill::open(&request.ctx, request.address(), spec, request.options);
+    Ok(respond(&request.ctx, queued.await?))
+}
+
+pub(super) async fn import_nbd(
+    Mutation(ctx, options): Mutation,
+    Body(request): Body<NbdImport>,
+) -> HandlerResult {
+    Ok(respond(&ctx, fill::import(&ctx, request, options).await?))
 }
 
 pub(super) async fn restore_group(request: OnBackup, Body(spec): Body<RestoreSpec>) -> HandlerResult {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::Maps;
+use super::{FillMap, Maps};
 use crate::bitmap::{Bitmap, split};
 use crate::checksum::{PAGE_SPAN, TableMaps};
 use crate::metadata_format::{BITS, PageId};
@@ -77,7 +77,7 @@ impl Maps {
         self.pending_pages.retain(|page| !page.is_for_checksums());
         // Responses may wait for the generation of those pages, which only another batch can reach.
         self.touch_superblock();
-        self.begin_settling();
+        drop(self.begin_settling());
         self.end_settling();
     }
 
@@ -136,19 +136,22 @@ impl Maps {
         false
     }
 
-    /// Returns whether dirty bits wait for a write-back of the table.
+    /// Returns whether dirty bits or bits of the fill map wait for a write-back of the table.
     pub(in crate::replica) fn has_lingering(&self) -> bool {
         self.lingering.all.count() > self.lingering.settled.count()
+            || self.fill.as_ref().is_some_and(FillMap::has_unsettled)
     }
 
     /// Returns the regions whose entries must be durable before [`Maps::end_settling`].
-    pub(in crate::replica) fn begin_settling(&mut self) -> &Bitmap {
+    pub(in crate::replica) fn begin_settling(&mut self) -> impl Iterator<Item = u64> {
         self.lingering.settling = self.lingering.all.clone();
-        &self.lingering.settling
+        let filled = self.fill.as_mut().map(FillMap::begin_settling);
+        self.lingering.settling.iter().chain(filled.into_iter().flatten())
     }
 
     pub(in crate::replica) fn end_settling(&mut self) {
         self.lingering.settled = std::mem::take(&mut self.lingering.settling);
+        self.fill.iter_mut().for_each(FillMap::end_settling);
     }
 
     /// Clears the stored dirty bit of a region that is neither dirty nor held, as soon as the table allows it.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
 
-use super::{Maps, OutOfSyncMap};
+use super::{FillMap, Maps, OutOfSyncMap};
 use crate::bitmap::Bitmap;
 use crate::checksum::log::Record;
 use crate::checksum::{Mode, PAGE_SPAN, TableMaps};
@@ -85,7 +85,12 @@ impl Metadata {
         }
         let table = (superblock.checksums != Mode::Off).then(|| file.table_maps(superblock.size));
         let log = file.log(superblock.log, superblock.size);
+        let fill = superblock
+            .source
+            .map(|source| file.fill_map(source.blocks()))
+            .transpose()?;
         let mut maps = Maps::new(dirty, out_of_sync, file.seqs);
+        maps.fill = fill;
         if let Some((mut table, corrupt)) = table.transpose()? {
             //= docs/dev/replication.md#K3
             if !superblock.is_sealed && !mutation!(DirtyStaysConfirmed) {
@@ -245,6 +250,27 @@ impl<'a, E> PageReader<'a, E> {
             }
         }
         Ok((bitmap, corrupt))
+    }
+
+    /// A corrupt copy beside a valid or blank one is a torn write, for whose bits no client has an acknowledgement.
+    fn fill_map(&mut self, blocks: u64) -> Result<FillMap, LoadError<E>> {
+        let (mut stored, mut touched) = (Bitmap::new(blocks), BTreeSet::new());
+        for index in 0..blocks.div_ceil(BITS) {
+            let both = self.read_copies(PageId::Fill(index))?;
+            let (a, b) = self.decode(PageId::Fill(index), &both);
+            match newest(a, b) {
+                PageCopy::Valid { seq, body } => {
+                    self.seqs.insert(PageId::Fill(index), seq);
+                    stored.or_bytes(index * WORDS, body);
+                    let is_same = |copy| matches!(copy, PageCopy::Valid { body: own, .. } if own == body);
+                    touched.extend((!is_same(a) || !is_same(b)).then_some(index));
+                }
+                PageCopy::Corrupt if b != PageCopy::Blank => return Err(FormatError::FillMap.into()),
+                PageCopy::Blank | PageCopy::Corrupt => {}
+                PageCopy::Newer(version) => return Err(FormatError::Newer(version).into()),
+            }
+        }
+        Ok(FillMap::new(stored, touched))
     }
 
     fn read_copies(&mut self, page: PageId) -> Result<Vec<u8>, LoadError<E>> {

@@ -125,10 +125,7 @@ impl Table {
         if settles {
             self.confirm_at = None;
             round.confirmed = std::mem::take(&mut self.confirmed);
-            let regions = maps
-                .begin_settling()
-                .iter()
-                .chain(round.confirmed.iter().copied());
+            let regions = maps.begin_settling().chain(round.confirmed.iter().copied());
             let pages = regions.flat_map(|region| ByteRange::new(region * REGION, REGION).units(PAGE_SPAN));
             round
                 .pages

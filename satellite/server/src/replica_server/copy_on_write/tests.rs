@@ -44,6 +44,7 @@ fn spec(pool: &Path) -> ReplicaSpec {
         source: None,
         relative: None,
         downloaded: false,
+        fills_from: None,
         format: None,
         checksums: None,
         cache: CacheId(Uuid::from_u128(4)),

@@ -24,6 +24,7 @@ use self::completion::Batch;
 use super::ReplicaSpec;
 use super::checksums::Checksums;
 use super::engine_activity::ActivityTracker;
+use super::fill::Pieces;
 use super::pre_resync_clone::{CloneState, Next};
 use super::reopen::Retry;
 use super::shared_writes::SharedWrites;
@@ -100,6 +101,7 @@ pub(super) struct Served {
     /// Copy-on-write snapshots in progress.
     pub(super) cow: CowSnapshots,
     pub(super) shared_writes: SharedWrites,
+    pub(super) pieces: Pieces,
     /// The state of the pre-resync clone.
     pre_sync: CloneState,
     /// Whether the files are being grown.
@@ -143,6 +145,7 @@ pub(super) struct Effects {
     pub(super) responses: Vec<Response>,
     pub(super) drop: Vec<ConnId>,
     pub(super) check_free_space: bool,
+    pub(super) fetches: Vec<std::ops::Range<u64>>,
 }
 
 /// Allocates the tokens that identify reactor operations.
@@ -182,6 +185,7 @@ impl Served {
             snapshot_running: false,
             cow: CowSnapshots::default(),
             shared_writes: SharedWrites::default(),
+            pieces: Pieces::default(),
             pre_sync: CloneState::new(pre_sync),
             growing: false,
             grow_error: String::new(),
@@ -308,6 +312,8 @@ impl Served {
                 Command::Reply { conn, header, body } => effects.responses.push((conn, header, body)),
                 Command::Drop { conn } => effects.drop.push(conn),
                 Command::CheckFreeSpace => effects.check_free_space = true,
+                Command::Fetch(blocks) => effects.fetches.push(blocks),
+                Command::PieceDone { id, result } => self.pieces.done(id, result),
                 Command::Disk { op, action } => self.start(op, action, reactor, pool, tokens),
                 Command::StorePages(pages) => {
                     self.map_batch.remaining =

@@ -14,8 +14,8 @@ use crate::pool::backing::Key;
 use crate::pool::sharing::clone_in_steps;
 use crate::pool::staged::{Base, check_reserve};
 
-/// Prepares a replica's data file. Returns its path and whether it is new, or `None` if the replica is complete.
-pub(crate) fn replica(pool: &Path, key: Key) -> Result<Option<(PathBuf, bool)>, String> {
+/// Prepares a replica's data file. Returns its path, or `None` if the replica is complete.
+pub(crate) fn replica(pool: &Path, key: Key) -> Result<Option<PathBuf>, String> {
     let files = ReplicaFiles::of(pool, key.0, key.1);
     let path = unfinished(&files.data);
     let failed = |error: io::Error| format!("cannot create {}: {error}", path.display());
@@ -27,8 +27,8 @@ pub(crate) fn replica(pool: &Path, key: Key) -> Result<Option<(PathBuf, bool)>, 
     if !path.try_exists().map_err(failed)? && files.data.try_exists().map_err(failed)? {
         fs::rename(&files.data, &path).map_err(failed)?;
     }
-    let is_new = create_if_absent(&path)?.is_some();
-    Ok(Some((path, is_new)))
+    create_if_absent(&path)?;
+    Ok(Some(path))
 }
 
 /// Moves a snapshot file, if it exists, to its temporary path, and returns that. `discard` removes it there.

@@ -239,6 +239,7 @@ mod tests {
             source: None,
             relative: None,
             downloaded: false,
+            fills_from: None,
             format: None,
             checksums: None,
             cache: CacheId::default(),

@@ -9,13 +9,12 @@ use crate::pool::backing::Key;
 use crate::pool::snapshots::SnapshotReplicaKey;
 use crate::pool::staged::{Base, Staged, check_reserve};
 
-/// Prepares a replica's data volume. Returns its path and whether it is new, or `None` if the replica is
-/// complete.
+/// Prepares a replica's data volume. Returns its path, or `None` if the replica is complete.
 pub(crate) fn replica(
     store: &ThinStore,
     (volume, replica): Key,
     size: u64,
-) -> Result<Option<(PathBuf, bool)>, ThinError> {
+) -> Result<Option<PathBuf>, ThinError> {
     store.invalidate();
     let found = store.find(volume, replica)?;
     if found.is_ready() {
@@ -30,7 +29,7 @@ pub(crate) fn replica(
         store.create_nodes(&[&data]);
         store.check_node(&data)?;
     }
-    Ok(Some((store.node(&name), found.data.is_none())))
+    Ok(Some(store.node(&name)))
 }
 
 /// Gives a snapshot replica, if it exists, its temporary name. `discard` removes it afterwards.
@@ -75,7 +74,7 @@ pub(crate) fn snapshot(
     let lv = store.named(&unfinished).map_err(describe)?.unwrap_or(lv);
     store.create_nodes(&[&lv]);
     store.check_node(&lv).map_err(describe)?;
-    let mut staged = Staged::open(store.node(&unfinished), size, false)?;
+    let mut staged = Staged::open(store.node(&unfinished), size)?;
     staged.data = staged.data.of_thin_volume(store, unfinished);
     staged.base = cloned;
     Ok(staged)

@@ -50,6 +50,7 @@ fn description(corrupt: &CorruptPage) -> String {
         PageId::Dirty(index) => format!("{copies} of page {index} of the dirty map"),
         PageId::Unconfirmed(index) => format!("{copies} of page {index} of the unconfirmed map"),
         PageId::Occupied(index) => format!("{copies} of page {index} of the occupied map"),
+        PageId::Fill(index) => format!("{copies} of page {index} of the fill map"),
         PageId::Table(index) => format!("page {index} of the checksum table"),
         PageId::Log(slot) => format!("{copies} of page {slot} of the checksum log"),
         PageId::OutOfSync(slot, index) => {
@@ -66,7 +67,7 @@ fn recovery(corrupt: &CorruptPage) -> &'static str {
             "the checksums of all regions that the page covers are confirmed again"
         }
         PageId::Log(_) if corrupt.second => "all checksums of the replica are confirmed again",
-        PageId::Log(_) => "the other copy is used",
+        PageId::Log(_) | PageId::Fill(_) => "the other copy is used",
         PageId::OutOfSync(..) => {
             "all blocks that the page covers are resynced to the offline replica when it reconnects"
         }
@@ -100,6 +101,7 @@ mod tests {
             source: None,
             relative: None,
             downloaded: false,
+            fills_from: None,
             format: None,
             checksums: None,
             cache: CacheId::default(),

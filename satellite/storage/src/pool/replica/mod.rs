@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use stor_replication::ids::{CacheId, Lineage, ReplicaId, SnapshotId, VolumeId};
-use stor_replication::metadata_format::DataFormat;
+use stor_replication::metadata_format::{DataFormat, Source};
 
 use super::snapshots::SnapshotReplicaKey;
 use super::store::ReplicaStore;
@@ -45,6 +45,8 @@ pub struct ReplicaSpec {
     pub relative: Option<PathBuf>,
     /// With `create`: the unfinished data file or thin volume holds the initial data, and is flushed.
     pub downloaded: bool,
+    /// With `create`: the replica fills from this source.
+    pub fills_from: Option<Source>,
     /// The write cache id of the pool.
     pub cache: CacheId,
     /// The snapshots that may currently be created from this replica.

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rustix::fs::{SeekFrom, seek};
 use stor_replication::checksum::{self, Mode, TableMaps};
-use stor_replication::metadata_format::{BITS, PageId, SLOTS, Superblock, encode_page};
+use stor_replication::metadata_format::{BITS, PageId, SLOTS, Source, Superblock, encode_page};
 use stor_replication::range::REGION;
 
 use super::ReplicaSpec;
@@ -28,7 +28,7 @@ pub(super) fn metadata_len(size: u64, has_checksums: bool) -> u64 {
 /// The metadata of a replica that is being created.
 pub(in crate::pool) struct NewMetadata<'a> {
     spec: &'a ReplicaSpec,
-    /// The unfinished metadata exists, and holds the table of the downloaded data.
+    /// The unfinished metadata exists, and holds the table of the imported data.
     pub(in crate::pool) is_staged: bool,
     pub(in crate::pool) len: u64,
 }
@@ -52,6 +52,7 @@ impl<'a> NewMetadata<'a> {
         let (spec, file) = (self.spec, PageFile::open(path, true)?);
         let superblock = Superblock {
             format: spec.format.clone(),
+            source: spec.fills_from,
             checksums: self.write_table(&file)?,
             ..Superblock::fresh(
                 spec.size,
@@ -74,6 +75,11 @@ impl<'a> NewMetadata<'a> {
             0,
         );
         file.write(0, &first)?;
+        if let Some(map) = spec.fills_from.map(Source::map_range) {
+            for offset in map.clone().step_by(length(REGION)?) {
+                file.write(offset, &vec![0; length(REGION.min(map.end - offset))?])?;
+            }
+        }
         file.0.sync_all()
     }
 

@@ -105,7 +105,7 @@ impl OpenError {
             Self::Short { .. } | Self::ShortMetadata(_) | Self::NoData(_) | Self::Unrescued { .. } => true,
             Self::Metadata { source, .. } => matches!(
                 source,
-                LoadError::Format(FormatError::Superblock | FormatError::Empty)
+                LoadError::Format(FormatError::Superblock | FormatError::Empty | FormatError::FillMap)
             ),
             Self::Missing | Self::Data(_) | Self::File { .. } | Self::Thin(_) | Self::InUse { .. } => false,
         }

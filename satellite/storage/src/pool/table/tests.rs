@@ -217,6 +217,7 @@ fn new_replica_has_the_table_of_its_data_or_is_converted() {
             source,
             relative: None,
             downloaded: source.is_none(),
+            fills_from: None,
             cache: CacheId::default(),
             snapshots: BTreeSet::new(),
         };
