@@ -33,13 +33,12 @@ class Client:
             raise Failure(f"{self.name} closed its NBD connection")
         return data
 
-    def request(self, command: int, block: int) -> None:
+    def request(self, command: int, block: int) -> bytes:
         header = struct.pack(">IHHQQI", REQUEST_MAGIC, 0, command, 0, block * BLOCK, BLOCK)
         self.socket.sendall(header + DATA if command == WRITE else header)
         if error := int.from_bytes(self.receive(REPLY_BYTES)[4:8]):
             raise Failure(f"a request for {self.name} failed: {os.strerror(error)}")
-        if command == READ:
-            self.receive(BLOCK)
+        return self.receive(BLOCK) if command == READ else b""
 
     def close(self) -> None:
         self.input.close()

@@ -19,6 +19,7 @@ from ..options import MIB
 
 SIZE = 512 * MIB
 CLIENTS = 4
+TIMEOUT = 1800
 USER = "postgres"
 # The user's variables may name another database.
 ENV = {"PATH": os.environ["PATH"], "LC_ALL": "C", "PGUSER": USER}
@@ -35,27 +36,45 @@ def as_user(program: str, *words: str | Path) -> process.Command:
 
 
 @contextmanager
-def start(device: fio.Target) -> Iterator[fio.Target]:
-    """Returns a target whose option `host` is the directory of the database's socket."""
-    path = str(device.options["filename"])
+def mounted(device: fio.Target) -> Iterator[Path]:
     with ExitStack() as stack:
         # PostgreSQL's user may not enter the work directory.
         mount = Path(tempfile.mkdtemp(prefix="stor-bench-postgres.", dir="/tmp"))
         stack.callback(mount.rmdir)
-        process.run(["mkfs.ext4", "-q", "-b", "4096", "-E", "nodiscard,lazy_itable_init=0", path])
-        process.run(["mount", path, mount])
+        process.run(["mount", str(device.options["filename"]), mount])
         stack.callback(process.run, ["umount", mount])
+        yield mount
+
+
+@contextmanager
+def serving(mount: Path) -> Iterator[None]:
+    """Runs the database on a mounted volume. It ends as in a crash."""
+    (log := mount / "postgres.log").unlink(missing_ok=True)
+    command = as_user("postgres", "-D", mount / "data", "-k", mount, *SETTINGS)
+    with process.daemon(command, log, ENV, signal.SIGQUIT) as server:
+        process.wait_for("PostgreSQL", lambda: "ready to accept" in log.read_text() or server.poll(), TIMEOUT)
+        process.require_running(server, log)
+        yield
+
+
+def query(mount: Path, statement: str) -> str:
+    return process.run(as_user("psql", "-h", mount, "--no-align", "--tuples-only", "-c", statement), ENV, TIMEOUT)
+
+
+@contextmanager
+def start(device: fio.Target, scale: int = CLIENTS) -> Iterator[fio.Target]:
+    """Returns a target whose option `host` is the directory of the database's socket."""
+    path = str(device.options["filename"])
+    process.run(["mkfs.ext4", "-q", "-b", "4096", "-E", "nodiscard,lazy_itable_init=0", path])
+    with mounted(device) as mount:
         shutil.chown(mount, USER)
         mount.chmod(0o700)
-        data, log = mount / "data", mount / "postgres.log"
-        process.run(as_user("initdb", "--no-sync", "--auth=trust", data), ENV)
-        command = as_user("postgres", "-D", data, "-k", mount, *SETTINGS)
-        server = stack.enter_context(process.daemon(command, log, ENV, signal.SIGQUIT))
-        process.wait_for("PostgreSQL", lambda: "ready to accept" in log.read_text() or server.poll(), 120)
-        process.require_running(server, log)
-        process.run(as_user("pgbench", "-h", mount, "--initialize", f"--scale={CLIENTS}", "-I", "dtGvp"), ENV)
-        process.run(["sync", "--file-system", mount])
-        yield replace(device, options={"host": mount})
+        process.run(as_user("initdb", "--no-sync", "--auth=trust", mount / "data"), ENV)
+        with serving(mount):
+            initialize = as_user("pgbench", "-h", mount, "--initialize", f"--scale={scale}", "-I", "dtGvp")
+            process.run(initialize, ENV, TIMEOUT)
+            process.run(["sync", "--file-system", mount])
+            yield replace(device, options={"host": mount})
 
 
 def pgbench(target: fio.Target, seconds: float) -> fio.Result:

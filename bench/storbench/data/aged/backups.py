@@ -1,40 +1,17 @@
 """The requests and the time of backup jobs, after a few backups and after many."""
 
 import argparse
-import os
-import socket
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
 
-from ... import fio, process
+from ... import fio
 from ...cluster import Cluster
 from ...options import MIB
 from ...scenario import Figures, quotient
-from ..delay_proxy import HOST, DelayProxy
+from .. import minio
+from ..delay_proxy import DelayProxy
 from ..disks import Disk
 
-FEW, LATENCY, SIZE, KEY = 10, 0.02, 4 * MIB, "benchmark"
-
-
-@contextmanager
-def minio(stor: Cluster) -> Iterator[DelayProxy]:
-    process.require("minio", "minio-server from conda-forge")
-    with socket.create_server((HOST, 0)) as probe:
-        port = probe.getsockname()[1]
-    data, log = stor.dir / "minio", stor.dir / "minio.log"
-    (data / "backups").mkdir(parents=True)
-    settings = {
-        "MINIO_ROOT_USER": KEY,
-        "MINIO_ROOT_PASSWORD": KEY,
-        "MINIO_BROWSER": "off",
-        "MINIO_UPDATE": "off",
-    }
-    command: process.Command = ["minio", "server", "--address", f"{HOST}:{port}", data]
-    with process.daemon(command, log, {**os.environ, **settings, "HOME": str(stor.dir)}):
-        process.wait_for("MinIO", lambda: "API: " in log.read_text(), 60)
-        with closing(DelayProxy(port)) as proxy:
-            yield proxy
+FEW, LATENCY, SIZE = 10, 0.02, 4 * MIB
 
 
 def jobs(stor: Cluster, proxy: DelayProxy, count: int) -> Figures:
@@ -66,12 +43,7 @@ def measure(args: argparse.Namespace, stor: Cluster, _: list[Disk]) -> Figures:
     stor.create("history", SIZE)
     target, results = stor.attach("history"), []
     fio.fill(target, SIZE)
-    with minio(stor) as proxy:
-        (key := stor.dir / "s3-key").write_text(f"{KEY}:{KEY}\n")
-        endpoint = f"http://{proxy.address}"
-        stor.ctl(
-            "remote", "create", "s3", "s3://backups/stor", "--endpoint", endpoint, "--credentials-file", key
-        )
+    with minio.remote(stor) as proxy:
         for number in range(1, max(args.backups, FEW + 6) + 1):
             fio.run(
                 target, {"rw": "randwrite", "bs": "4k", "size": SIZE, "number_ios": 4, "refill_buffers": 1}
