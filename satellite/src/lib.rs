@@ -10,7 +10,6 @@ pub mod catalogue_requests;
 pub mod check;
 mod data_client;
 pub mod desired;
-mod fill;
 pub mod freeze;
 pub mod gateway;
 mod import;

@@ -112,14 +112,16 @@ impl Controller {
     pub(super) async fn delete_locked(&self, name: &str) -> Result<(), Status> {
         let jobs = self.jobs(None).await?;
         check_no_upload(&jobs, name)?;
-        // The job of a volume that serves ends with it.
-        if let Some(restore) = latest_restore(&jobs, name)
-            && self
+        if let Some(restore) = latest_restore(&jobs, name) {
+            if self
                 .find(reads::volume(name))
                 .await?
                 .is_some_and(|volume| volume.state == VolumeState::Creating)
-        {
-            self.cancel_job(restore).await?;
+            {
+                self.cancel_job(restore).await?;
+            }
+            // The job ends with its volume, which is no failure that a later call should report.
+            self.reported_failures.insert(restore);
         }
         self.delete(calls::retire_volume(name)).await?;
         self.delete_local_snapshots(name).await

@@ -6,7 +6,8 @@
 //! ```
 
 pub mod engine_target;
-pub(crate) mod outcome;
+mod fill;
+mod outcome;
 pub(crate) mod request;
 mod snapshot_source;
 #[cfg(test)]
@@ -27,9 +28,9 @@ use uuid::Uuid;
 
 use crate::desired::Desired;
 use crate::desired::snapshots::decode_rebuild;
-use crate::fill::{Fills, Remote};
 use crate::snapshot_reader::Others;
 use crate::state_dir::Paths;
+use fill::{Fills, Remote};
 use outcome::{JobError, Outcome, STALL_TIMEOUT};
 use snapshot_source::SnapshotLocation;
 use worker::{Work, Worker};

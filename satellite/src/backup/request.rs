@@ -11,7 +11,7 @@ use stor_host::lock;
 use stor_proto::satellite::{self as proto, from_satellite};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::fill::nbd;
+use crate::backup::fill::nbd;
 
 /// Time limit for a request, including its wait for a permit. The leader waits a little longer.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -140,7 +140,8 @@ impl Origin {
             Self::Backup(record, _) => {
                 let backup = &record.description.backup;
                 format!(
-                    "backup {backup} is damaged: data is missing or corrupt, the first at volume offset {offset}"
+                    "backup {backup} is damaged: data is missing or corrupt, the first at volume offset {offset}; use another \
+                     backup, or repair this one: back up the volume under a new name"
                 )
             }
             Self::Export(import, _) => format!(

@@ -109,7 +109,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::fill::source::piece;
+    use crate::backup::fill::source::piece;
 
     fn mebibytes(all: std::ops::Range<u64>) -> Vec<Piece> {
         let data = Bytes::from(vec![1; 1 << 20]);
