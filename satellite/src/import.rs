@@ -241,7 +241,7 @@ mod tests {
                 source: None,
                 relative: None,
                 awaits_data: true,
-                serves_early: false,
+                serves_early: false, terms: stor_replication::pool_queue::Terms::default(),
                 format: None,
                 checksums: Some(true),
                 import,

@@ -153,7 +153,7 @@ impl World {
             relative: None,
             source: None,
             awaits_data: false,
-            serves_early: false,
+            serves_early: false, terms: None,
             format: None,
             checksums: None,
             import: None,

@@ -61,7 +61,7 @@ pub(crate) enum TenantVerb {
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
     },
-    /// Change the quotas, allowed pools or I/O ceiling of a tenant; only the ceiling affects existing volumes
+    /// Change the quotas, allowed pools or I/O limits of a tenant; only the I/O limits affect existing volumes
     Set {
         /// Tenant name
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
@@ -212,6 +212,7 @@ fn table(tenants: &[Tenant]) -> Table {
         "SNAPSHOTS" right => snapshots,
         "NODES" right => tenant.nodes.to_string(),
         "POOLS" left => pools(tenant),
+        "I/O TOTAL" optional => limits(tenant.total()).unwrap_or_default(),
         "I/O CEILING" optional => limits(tenant.ceiling).unwrap_or_default(),
     }
 }
@@ -269,6 +270,7 @@ fn details(tenant: &Tenant, nodes: &[String], volumes: &[(String, u64)]) -> Stri
         .field("Name", tenant.name.as_str())
         .field("Created", crate::duration::short_time(&tenant.created))
         .field("Pools", pools(tenant))
+        .optional("I/O total", &limits(tenant.total()).unwrap_or_default())
         .optional("I/O ceiling", &limits(tenant.ceiling).unwrap_or_default())
         .field("Volumes", volume_count)
         .field("Size", size)
@@ -303,6 +305,8 @@ mod tests {
             quota_bytes: Some(1 << 40),
             quota_volumes: Some(10),
             quota_snapshots: None,
+            total_iops: None,
+            total_bytes_per_second: None,
             bytes: 1 << 30,
             volumes: 1,
             snapshots: 3,

@@ -1,4 +1,4 @@
-//! `storctl top`: live I/O by volume, node and pool.
+//! `storctl top`: live I/O by volume, tenant, node and pool.
 
 use clap::Args;
 use stor_api::objects::{IoRates, IoReport, NamedIo, PoolLoad};
@@ -14,7 +14,10 @@ pub(crate) struct TopArgs {
     /// Show only this volume
     #[arg(value_parser = parse::existing)]
     volume: Option<String>,
-    /// Maximum number of volumes, of nodes and of pools to show
+    /// Show only the volumes of this tenant
+    #[arg(long, value_parser = parse::existing, conflicts_with = "volume")]
+    tenant: Option<String>,
+    /// Maximum number of volumes, of tenants, of nodes and of pools to show
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
     /// Print one sample and exit; the default unless a table is printed to a terminal
@@ -25,7 +28,10 @@ pub(crate) struct TopArgs {
 /// Runs `storctl top`.
 pub(crate) async fn run(context: &Context, args: &TopArgs) -> Result<(), Failure> {
     let show = async |context: &Context| {
-        let report = context.client.io(args.volume.as_deref(), args.limit).await?;
+        let report = match &args.tenant {
+ Some(tenant) => context.client.io_of_tenant(tenant, args.limit).await?,
+ None => context.client.io(args.volume.as_deref(), args.limit).await?,
+};
         context.out.object(&report, render)
     };
     if args.once || !watch::redraws(context) {
@@ -42,9 +48,11 @@ fn render(report: &IoReport) -> String {
     let mut volumes = table("VOLUME", &report.volumes);
     volumes.row(cells("(total)", &report.total));
     let mut text = volumes.render(None);
-    if !report.nodes.is_empty() {
-        text.push('\n');
-        text.push_str(&table("NODE", &report.nodes).render(None));
+    for (title, entries) in [("TENANT", &report.tenants), ("NODE", &report.nodes)] {
+        if !entries.is_empty() {
+            text.push('\n');
+            text.push_str(&table(title, entries).render(None));
+        }
     }
     if !report.pools.is_empty() {
         text.push('\n');

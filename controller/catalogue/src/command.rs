@@ -22,7 +22,7 @@ use uuid::Uuid;
 use crate::Time;
 pub use crate::context::By;
 use crate::context::{Apply, ApplyResult};
-use crate::feature_version::{ATOMIC_CHANGES, DEFAULT_TRASH, FILLS, GRANTED_ACCESS, NAMED_CAUSES};
+use crate::feature_version::{ATOMIC_CHANGES, DEFAULT_TRASH, FILLS, GRANTED_ACCESS, NAMED_CAUSES, TENANT_TOTALS};
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
     expendable, login, mirror, node, pool, recovery, remote, replica, schedule, scrub, signing_key, snapshot,
@@ -519,9 +519,9 @@ commands! {
     DeleteTarget(args: target::DeleteTarget) => delete_target(args);
 
     /// Creates a tenant.
-    CreateTenant(spec: tenant::StoredTenantSpec) => create_tenant(spec);
+    CreateTenant(spec: tenant::StoredTenantSpec) => create_tenant(spec), since version_if(spec.total.is_limited(), TENANT_TOTALS);
     /// Changes a tenant's quotas and allowed pools.
-    ChangeTenant(args: tenant::ChangeTenant) => change_tenant(&args.spec, args.expect);
+    ChangeTenant(args: tenant::ChangeTenant) => change_tenant(&args.spec, args.expect), since version_if(args.spec.total.is_limited(), TENANT_TOTALS);
     /// Deletes a tenant that owns nothing, and revokes its tokens.
     DeleteTenant(args: tenant::DeleteTenant) => delete_tenant(&args.name, args.expect);
 

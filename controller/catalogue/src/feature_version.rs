@@ -28,3 +28,5 @@ pub const ATOMIC_CHANGES: u32 = 26;
 pub const INCOMPLETE_GROUPS: u32 = 26;
 /// A restored volume serves while it fills.
 pub const FILLS: u32 = 26;
+/// A tenant has a limit on the sum of its I/O.
+pub const TENANT_TOTALS: u32 = 26;

@@ -21,6 +21,7 @@ pub mod recovery;
 #[cfg(test)]
 mod samples;
 pub mod schedule;
+pub mod shares;
 pub mod status;
 pub mod target;
 pub mod verdict;

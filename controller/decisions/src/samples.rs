@@ -51,6 +51,7 @@ pub(crate) fn volume_of(row: VolumeRow) -> Volume {
         properties: BTreeMap::new(),
         limits: RateLimits::default(),
         ceiling: RateLimits::default(),
+        tenant_total: RateLimits::default(),
         timeouts: ClassTimeouts::default(),
         locality: false,
         pinned_class: None,

@@ -34,7 +34,7 @@ pub(crate) async fn tenant_token(controllers: &[Controller], name: &str, volumes
         pools: Vec::new(),
         quota_bytes: Some(bytes),
         quota_volumes: Some(volumes),
-        quota_snapshots: None,
+        ..Default::default()
     };
     admin.send(calls::create_tenant(&spec)).await.unwrap();
     let token = TokenSpec {

@@ -86,6 +86,9 @@ macro_rules! table {
         /// from 1 to 1000.
         io(volume: Option<&str>, limit: u32) -> objects::IoReport =
             get(&["io"]).query("limit", &limit.to_string()).optional("volume", volume);
+        /// The same for the volumes of one tenant.
+        io_of_tenant(tenant: &str, limit: u32) -> objects::IoReport =
+            get(&["io"]).query("limit", &limit.to_string()).query("tenant", tenant);
         /// One snapshot.
         snapshot(volume: &str, name: &str) -> objects::Snapshot = get(&["snapshots", volume, name]);
         /// The allocated extents of a snapshot, starting at offset `from`. With `since`, the extents that differ

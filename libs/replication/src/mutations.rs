@@ -259,6 +259,7 @@ mod list {
         WindowIgnored "L2" "every client request is sent at once, however slow the replica is";
         LeaseBehindData "L2" "new requests keep the renewal of a lease from arriving in time";
         VolumesShareOneTurn "L3" "a pool starts the requests of all volumes in the order of their arrival";
+        TenantsShareOneTurn "L3" "a tenant with more volumes gets more of the disk";
         BackgroundEqual "L3" "background work gets as much of a pool as the clients";
         StopOpen "H1" "a stopping engine accepts new requests";
         StopTooEarly "H2" "a stopping engine does not wait for requests in flight";
@@ -313,6 +314,10 @@ mod list {
         WriteRechecked "K10" "a returning replica undoes a write that it has missed";
         ReadRechecked "K10" "a returning replica undoes a write that a client has read";
         LossRechecked "K10" "a returning replica undoes a write that it has lost with its cache";
+        WriteCountsOnEachReplica "L4" "each replica counts a whole write against a limit";
+        AnyResyncIsFree "L4" "an engine escapes its limits by marking its requests as a resync";
+        SharesIgnoreDemand "L4" "a pool that holds requests gets no larger share of a limit";
+        LimitIsSlowness "L4" "a disk that is idle because of a limit looks hung";
         LateFetch "F1" "a fetch that ends after a write overwrites it";
         FetchBesideWrite "F1" "a fetched block is written while a write to it is in flight";
         WriteBesideFetch "F1" "a write starts while a fetched block is being written there";

@@ -2,15 +2,22 @@
 //!
 //! The disk gets only as many requests as it completes in about 50 ms, because nothing can overtake a request that
 //! the kernel or the drive already has. The other requests wait here, and start by start-time fair queueing: first
-//! among the classes, and then among the volumes of a class. While nothing waits, a request starts at once.
+//! among the classes, then among the tenants of a class, and then among a tenant's volumes. While nothing waits, a request
+//! starts at once.
 //!
 //! No guarantee about data depends on the queue. It does not order requests, as a disk does not.
 
+mod fair;
+mod limits;
 mod load;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use fair::{Backlog as _, Fair, Lanes};
+use limits::Limits;
+pub use limits::{Account, Demand, Limit, Terms, divide};
 pub use load::Load;
 use load::Meter;
 
@@ -72,6 +79,15 @@ pub enum Lane {
     Table,
 }
 
+/// The direction of a transfer that an engine has asked for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Transfer {
+    /// It goes to one replica.
+    Read,
+    /// It goes to all.
+    Write,
+}
+
 /// A request for the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Request {
@@ -87,6 +103,8 @@ pub struct Request {
     pub is_timed: bool,
     /// Whether it is a write or a flush that a client waits for.
     pub is_client_write: bool,
+    /// Present if it may count against a limit (L4).
+    pub transfer: Option<Transfer>,
 }
 
 /// The permission to execute one request. It must be returned to [`PoolQueue::finish`].
@@ -113,84 +131,12 @@ struct Waiting<T> {
     waiter: T,
 }
 
-/// The waiting requests of one volume in one class.
-#[derive(Debug)]
-struct Flow<T> {
-    /// The virtual time of its next request. It advances by the cost of each request.
-    tag: u64,
-    lanes: [VecDeque<Waiting<T>>; 3],
-    last_lane: usize,
-}
-
-impl<T> Flow<T> {
-    fn is_empty(&self) -> bool {
-        self.lanes.iter().all(VecDeque::is_empty)
-    }
-
-    fn pop(&mut self) -> Option<Waiting<T>> {
-        (0..self.lanes.len()).find_map(|_| {
-            self.last_lane = (self.last_lane + 1) % self.lanes.len();
-            self.lanes.get_mut(self.last_lane)?.pop_front()
-        })
-    }
-}
-
 /// The waiting requests of one class.
 #[derive(Debug)]
 struct ClassQueue<T> {
-    /// Like [`Flow::tag`], among the classes.
+    /// The virtual time of its next request.
     tag: u64,
-    /// The tag of the flow that started last.
-    clock: u64,
-    flows: BTreeMap<VolumeId, Flow<T>>,
-    /// The flows that have requests, by their tags.
-    order: BTreeSet<(u64, VolumeId)>,
-}
-
-impl<T> ClassQueue<T> {
-    fn new() -> Self {
-        Self {
-            tag: 0,
-            clock: 0,
-            flows: BTreeMap::new(),
-            order: BTreeSet::new(),
-        }
-    }
-
-    fn push(&mut self, waiting: Waiting<T>, credit: u64) {
-        let Request { volume, lane, .. } = waiting.request;
-        let volume = if mutation!(VolumesShareOneTurn) {
-            VolumeId::default()
-        } else {
-            volume
-        };
-        let flow = self.flows.entry(volume).or_insert_with(|| Flow {
-            tag: 0,
-            lanes: Default::default(),
-            last_lane: 0,
-        });
-        if flow.is_empty() {
-            flow.tag = flow.tag.max(self.clock.saturating_sub(credit));
-            self.order.insert((flow.tag, volume));
-        }
-        if let Some(lane) = flow.lanes.get_mut(lane as usize) {
-            lane.push_back(waiting);
-        }
-    }
-
-    /// Removes the next request, and returns it with its cost.
-    fn pop(&mut self, request_cost: u64) -> Option<(Waiting<T>, u64)> {
-        let (tag, volume) = self.order.pop_first()?;
-        let flow = self.flows.get_mut(&volume)?;
-        let waiting = flow.pop()?;
-        let cost = request_cost + waiting.request.bytes * NANOS_PER_BYTE;
-        self.clock = self.clock.max(tag);
-        flow.tag += cost;
-        if !flow.is_empty() {
-            self.order.insert((flow.tag, volume));
-        }
-        Some((waiting, cost))
-    }
+    tenants: Fair<Option<Arc<str>>, Fair<VolumeId, Lanes<T>>>,
 }
 
 /// The latency of the idle disk. A disk that is slow but parallel must not lose its depth for that.
@@ -224,6 +170,7 @@ pub struct PoolQueue<T> {
     in_flight: u64,
     depth: u64,
     waiting: usize,
+    limits: Limits<T>,
     classes: [ClassQueue<T>; 3],
     /// The tag of the class that started last.
     clock: u64,
@@ -236,6 +183,8 @@ pub struct PoolQueue<T> {
     last_wait: Time,
     last_start: Time,
     last_completion: Time,
+    /// When the disk last got a request while it had none.
+    woken: Time,
     meter: Meter,
 }
 
@@ -247,7 +196,8 @@ impl<T> PoolQueue<T> {
             in_flight: 0,
             depth: 0,
             waiting: 0,
-            classes: Class::ALL.map(|_| ClassQueue::new()),
+            limits: Limits::new(),
+            classes: Class::ALL.map(|_| ClassQueue { tag: 0, tenants: Fair::default() }),
             clock: 0,
             idle_latency: IdleLatency::default(),
             request_cost: 100_000,
@@ -255,6 +205,7 @@ impl<T> PoolQueue<T> {
             last_wait: Time::default(),
             last_start: now,
             last_completion: Time::default(),
+            woken: now,
             meter: Meter::new(now),
         }
     }
@@ -263,26 +214,58 @@ impl<T> PoolQueue<T> {
     /// returns its turn later, with the result of `waiter`.
     //= docs/dev/replication.md#L3
     pub fn submit(&mut self, now: Time, request: Request, waiter: impl FnOnce() -> T) -> Option<Turn> {
-        if self.waiting == 0 && self.window.has_room(self.in_flight) {
+        let holder = self.limits.pass(now, &request, None);
+        if holder.is_none() && self.waiting == 0 && self.window.has_room(self.in_flight) {
             return Some(self.begin(now, request, now));
         }
+        let waiting = Waiting { request, arrived: now, waiter: waiter() };
+        match holder {
+            Some(account) => self.limits.hold(account, waiting),
+            None => self.enqueue(now, waiting),
+        }
+        None
+    }
+
+    fn enqueue(&mut self, now: Time, waiting: Waiting<T>) {
         self.measure(now);
-        let class = self.classes.get_mut(request.class as usize)?;
-        if class.order.is_empty() {
+        let (volume, credit) = (waiting.request.volume, IDLE_CREDIT * self.request_cost);
+        let tenant = self.limits.tenant(volume).filter(|_| !mutation!(TenantsShareOneTurn));
+        let volume = if mutation!(VolumesShareOneTurn) { VolumeId::default() } else { volume };
+        let Some(class) = self.classes.get_mut(waiting.request.class as usize) else { return };
+        if class.tenants.is_empty() {
             class.tag = class.tag.max(self.clock);
         }
-        let waiting = Waiting {
-            request,
-            arrived: now,
-            waiter: waiter(),
-        };
-        class.push(waiting, IDLE_CREDIT * self.request_cost);
+        class.tenants.join(tenant, credit).join(volume, credit).push(waiting);
         self.waiting += 1;
-        None
+    }
+
+    /// Sets the terms of a volume. One that has left the pool has the default ones.
+    pub fn set_terms(&mut self, now: Time, volume: VolumeId, terms: Terms) {
+        self.limits.set_terms(now, volume, terms);
+    }
+
+    /// Sets this pool's parts of the limits. It has all of any other limit.
+    pub fn set_shares(&mut self, now: Time, shares: &BTreeMap<Account, [f64; 2]>) {
+        self.limits.set_shares(now, shares);
+    }
+
+    /// Returns the demands on the limits of all tenants, and of the volumes that are in use.
+    pub fn demands(&mut self, now: Time) -> Vec<(Account, [Demand; 2])> {
+        self.limits.demands(now)
+    }
+
+    /// Returns when a limit lets the next request pass. The driver should call [`Self::start`] then.
+    pub fn next_release(&self) -> Option<Time> {
+        self.limits.next_release()
     }
 
     /// Returns the next waiting request that may start.
     pub fn start(&mut self, now: Time) -> Option<(T, Turn)> {
+        self.limits.release(now);
+        while let Some(waiting) = self.limits.released.pop_front() {
+            // The wait for a limit is no load of the pool.
+            self.enqueue(now, Waiting { arrived: now, ..waiting });
+        }
         if self.waiting == 0 {
             return None;
         }
@@ -298,9 +281,9 @@ impl<T> PoolQueue<T> {
         self.measure(now);
         let classes = Class::ALL.into_iter().zip(&mut self.classes);
         let (class, queue) = classes
-            .filter(|(_, queue)| !queue.order.is_empty())
+            .filter(|(_, queue)| !queue.tenants.is_empty())
             .min_by_key(|(_, queue)| queue.tag)?;
-        let (waiting, cost) = queue.pop(self.request_cost)?;
+        let (waiting, cost) = queue.tenants.pop(self.request_cost)?;
         self.clock = queue.tag;
         queue.tag += cost / class.share();
         self.waiting -= 1;
@@ -311,6 +294,9 @@ impl<T> PoolQueue<T> {
     fn begin(&mut self, now: Time, request: Request, arrived: Time) -> Turn {
         self.in_flight += weight(request.bytes);
         self.depth += 1;
+        if self.depth == 1 {
+            self.woken = now;
+        }
         self.last_start = now;
         Turn {
             request,
@@ -344,9 +330,14 @@ impl<T> PoolQueue<T> {
         self.meter.record(&turn.request, now.since(turn.arrived), cost);
     }
 
-    /// Returns the time at which the disk last completed a request.
-    pub fn last_completion(&self) -> Time {
-        self.last_completion
+    /// Returns the last time at which the disk was known to work: it completed a request, or had none.
+    //= docs/dev/replication.md#L4
+    pub fn last_progress(&self, now: Time) -> Time {
+        match self.depth {
+            _ if mutation!(LimitIsSlowness) => self.last_completion,
+            0 => now,
+            _ => self.last_completion.max(self.woken),
+        }
     }
 
     /// Returns whether requests have recently had to wait for their turns, and the disk has completed some.
@@ -370,10 +361,10 @@ impl<T> PoolQueue<T> {
     /// Brings the meter up to date. Call this before the first client request starts to wait, or the last one ends.
     fn measure(&mut self, now: Time) {
         let [clients, ..] = &self.classes;
-        if self.meter.advance(now, !clients.order.is_empty()) {
+        if self.meter.advance(now, !clients.tenants.is_empty()) {
             // Once per period is often enough to forget the volumes that have become idle.
             for class in &mut self.classes {
-                class.flows.retain(|_, flow| !flow.is_empty());
+                class.tenants.forget_idle();
             }
         }
     }

@@ -233,6 +233,10 @@ impl Node {
                         self.volumes.resync_now(volume);
                     }
                 }
+                Command::SetShares(shares) => {
+ status_changed = false;
+ self.storage.set_shares(&shares);
+ }
                 Command::SetBackupJobs(jobs) => self.storage.set_backup_jobs(&jobs),
                 Command::Quarantine if self.quarantined => {}
                 Command::Quarantine => {

@@ -10,6 +10,7 @@ use stor_replication::engine::{SnapshotTask, Timeouts};
 use stor_replication::ids::{Lineage, ReplicaId, ScrubRun, VolumeId};
 use stor_replication::metadata_format::DataFormat;
 use stor_replication::scrub::ScrubTask;
+use stor_replication::pool_queue::Terms;
 use stor_satellite_control::engine_control::{Limits, SecondaryAttachment};
 use stor_satellite_storage::pool::disk::fingerprint::{Fingerprint, WipeConfirmation};
 use stor_satellite_storage::pool::disk::identity::Identity;
@@ -93,6 +94,8 @@ pub struct DesiredReplica {
     pub format: Option<DataFormat>,
     /// Whether the replica should have checksums. With `None`, it keeps its mode.
     pub checksums: Option<bool>,
+    /// Its volume's share of the pool, and its limits.
+    pub terms: Terms,
 }
 
 /// The phase of the import that fills a replica.
@@ -331,6 +334,13 @@ fn decode_replica(from: proto::Replica) -> Result<DesiredReplica, RowError> {
             .format
             .and_then(|format| DataFormat::new(format.sector_size, format.wrapped_key)),
         checksums: from.checksums,
+        terms: from.terms.map_or_default(|terms| Terms {
+            tenant: (!terms.tenant.is_empty()).then(|| terms.tenant.into()),
+            total: [terms.total_iops, terms.total_bytes_per_second],
+            ceiling: [terms.ceiling_iops, terms.ceiling_bytes_per_second],
+            copies: terms.copies,
+            is_resyncing: terms.is_resyncing,
+        }),
         volume_name: from.volume_name,
         pool: from.pool,
         size: volume_row::size(from.size_bytes)?,

@@ -289,7 +289,7 @@ fn base_is_the_nearest_snapshot_then_the_volume() {
         source: None,
         relative: None,
         awaits_data: false,
-        serves_early: false,
+        serves_early: false, terms: stor_replication::pool_queue::Terms::default(),
         format: None,
         checksums: None,
         import: None,

@@ -1,6 +1,7 @@
 //! Clients that want ten times more than a disk or a link can give, while nothing fails.
 
 mod load;
+mod tenants;
 
 use anyhow::ensure;
 use stor_tests::cluster::{self, CLIENT, Cluster, machine_of};

@@ -14,7 +14,8 @@ statements! {
     SET_TENANT_CEILING = "UPDATE tenants SET ceiling = ?, revision = ? WHERE name = ?";
     REVISE_TENANT_VOLUMES = "UPDATE volumes SET revision = ? WHERE tenant = ?";
     TOUCH_TENANT_USERS = "UPDATE nodes SET desired = ?1 WHERE name IN (SELECT owner FROM volumes WHERE tenant = ?2 \
-        UNION ALL SELECT g.node FROM guests g JOIN volumes v ON v.id = g.volume WHERE v.tenant = ?2)";
+        UNION ALL SELECT g.node FROM guests g JOIN volumes v ON v.id = g.volume WHERE v.tenant = ?2 \
+        UNION ALL SELECT r.node FROM replicas r JOIN volumes v ON v.id = r.volume WHERE v.tenant = ?2)";
 }
 
 /// The arguments of [`crate::Action::SetTenantCeiling`] and [`crate::Action::SetClassCeiling`].
@@ -29,7 +30,13 @@ pub struct SetCeiling {
 }
 
 impl Apply<'_> {
-    /// Sets the ceiling of a tenant or class, and sends it to the engines of its volumes.
+    /// Sends a tenant's limits to the nodes of its volumes.
+    pub(crate) async fn publish_limits(&mut self, tenant: &str) -> ApplyResult<()> {
+        self.run(REVISE_TENANT_VOLUMES, (self.index, tenant)).await?;
+        self.run(TOUCH_TENANT_USERS, (self.index, tenant)).await
+    }
+
+    /// Sets the ceiling of a tenant or class, and sends it to the nodes of its volumes.
     pub(crate) async fn set_ceiling(&mut self, kind: Kind, args: &SetCeiling) -> ApplyResult {
         let object = Object::new(kind, &args.name);
         let (current, revision, store, publish) = if kind == Kind::Tenant {

@@ -22,19 +22,20 @@ use crate::outcome::{Kind, Object, Outcome};
 statements! {
     TENANTS = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
         t.id, (SELECT id FROM cluster) AS cluster, t.inherited, \
-        t.ceiling, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
+        t.ceiling, t.total, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
         (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
         FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
         LEFT JOIN totals s ON s.kind = 'snapshots' AND s.name = t.name WHERE t.name > ? ORDER BY t.name LIMIT ?";
     TENANT = "SELECT t.name, t.pools, t.most_bytes, t.most_volumes, t.most_snapshots, t.created, t.revision, \
         t.id, (SELECT id FROM cluster) AS cluster, t.inherited, \
-        t.ceiling, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
+        t.ceiling, t.total, COALESCE(v.count, 0) AS volumes, COALESCE(v.bytes, 0) AS bytes, COALESCE(s.count, 0) AS snapshots, \
         (SELECT COUNT(*) FROM nodes n WHERE n.tenant = t.name) AS nodes \
         FROM tenants t LEFT JOIN totals v ON v.kind = 'tenant' AND v.name = t.name \
         LEFT JOIN totals s ON s.kind = 'snapshots' AND s.name = t.name WHERE t.name = ?";
-    SET_TENANT = "INSERT INTO tenants (name, pools, most_bytes, most_volumes, most_snapshots, created, revision) VALUES (?, ?, ?, ?, ?, ?, ?) \
+    SET_TENANT = "INSERT INTO tenants (name, pools, most_bytes, most_volumes, most_snapshots, total, created, revision) \
+        VALUES (?, ?, ?, ?, ?, ?, ?, ?) \
         ON CONFLICT (name) DO UPDATE SET pools = excluded.pools, most_bytes = excluded.most_bytes, \
-        most_volumes = excluded.most_volumes, most_snapshots = excluded.most_snapshots, revision = excluded.revision";
+        most_volumes = excluded.most_volumes, most_snapshots = excluded.most_snapshots, total = excluded.total, revision = excluded.revision";
     /// No other entry of a timeline has the same index.
     SET_TENANT_ID = "UPDATE tenants SET id = (SELECT COALESCE(history, id) FROM cluster) || '@' || ?2, inherited = '[]' \
         WHERE name = ?1";
@@ -88,6 +89,7 @@ impl FromRow<'_, SqliteRow> for Tenant {
                 max_bytes: row.try_get("most_bytes")?,
                 max_volumes: row.try_get("most_volumes")?,
                 max_snapshots: row.try_get("most_snapshots")?,
+                total: json(row, "total")?,
             },
             ceiling: json(row, "ceiling")?,
             volumes: row.try_get("volumes")?,
@@ -190,6 +192,9 @@ pub struct StoredTenantSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "most_snapshots")]
     pub max_snapshots: Option<u64>,
+    /// The I/O limit on the sum of its volumes.
+    #[serde(default, skip_serializing_if = "RateLimits::is_none")]
+    pub total: RateLimits,
 }
 
 /// Loads a tenant by name.
@@ -272,6 +277,9 @@ impl Apply<'_> {
         }
         expect_revision(&object, expect, found.revision)?;
         self.store_tenant(spec).await?;
+        if found.spec.total != spec.total {
+            self.publish_limits(&spec.name).await?;
+        }
         let message = "The tenant's quotas or allowed pools were changed.";
         self.info("tenant-changed", &object, message).await?;
         Ok(Outcome::Changed)
@@ -284,6 +292,7 @@ impl Apply<'_> {
             spec.max_bytes,
             spec.max_volumes,
             spec.max_snapshots,
+            Json(&spec.total),
             self.at,
             self.index,
         );

@@ -113,12 +113,16 @@ impl IoHistory {
             }
         }
         let (mut volumes, mut nodes) = (BTreeMap::<&str, Rates>::new(), BTreeMap::<&str, Rates>::new());
+        let mut tenants = BTreeMap::<&str, Rates>::new();
         for row in rows {
             for node in attached_nodes(row) {
                 let rates = self.current.get(&(row.row.volume, node.clone()));
                 let rates = rates.copied().unwrap_or_default();
                 *volumes.entry(&row.name).or_default() += rates;
                 *nodes.entry(node).or_default() += rates;
+                if let Some(tenant) = &row.spec.tenant {
+ *tenants.entry(tenant).or_default() += rates;
+ }
             }
         }
         nodes.retain(|node, _| is_visible_node(node));
@@ -132,6 +136,7 @@ impl IoHistory {
             history: self.times.iter().zip(&totals).rev().map(sample).collect(),
             volumes: busiest(volumes, limit),
             nodes: busiest(nodes, limit),
+            tenants: busiest(tenants, limit),
             ..IoReport::default()
         }
     }

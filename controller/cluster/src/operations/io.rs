@@ -3,19 +3,25 @@
 use std::collections::BTreeSet;
 
 use stor_api::objects::{ClusterHistory, IoReport, Pool};
-use stor_catalogue::node;
+use stor_catalogue::outcome::Kind;
+use stor_catalogue::{node, tenant};
 use stor_catalogue::volume::{self, VolumeFilter};
 use stor_decisions::status;
 
-use super::Result;
+use super::{OperationError, Result};
 use super::lookup::require_volume;
 use crate::cluster::Context;
 
-/// Reports the I/O of one volume, or of all that the caller may see. Lists at most `limit` volumes, nodes
+/// Reports the I/O of one volume, of one tenant, or of all that the caller may see. Lists at most `limit` volumes, nodes
 /// and pools.
-pub async fn report(ctx: &Context, volume: Option<&str>, limit: usize) -> Result<IoReport> {
+pub async fn report(ctx: &Context, (volume, tenant): (Option<&str>, Option<&str>), limit: usize) -> Result<IoReport> {
     let mut view = ctx.read_view().await?;
-    let rows = match (volume, ctx.tenant()) {
+    if let Some(name) = tenant {
+        let found = tenant::tenant(view.rows(), name).await?.filter(|row| view.may_see(Some(&row.spec.name)));
+        found.ok_or_else(|| OperationError::not_found(Kind::Tenant, name))?;
+    }
+    let tenant = tenant.or(ctx.tenant());
+    let rows = match (volume, tenant) {
         (Some(name), _) => vec![require_volume(&mut view, name).await?],
         (None, Some(tenant)) => volume::volumes_matching(view.rows(), VolumeFilter::Tenant(tenant)).await?,
         (None, None) => {
@@ -34,7 +40,7 @@ pub async fn report(ctx: &Context, volume: Option<&str>, limit: usize) -> Result
     let nodes = node::nodes(view.rows()).await?;
     let visible = nodes.iter().filter(|node| view.may_see(node.tenant.as_ref()));
     let visible: BTreeSet<&str> = visible.map(|node| node.name.as_str()).collect();
-    let whole_cluster = volume.is_none() && ctx.tenant().is_none();
+    let whole_cluster = volume.is_none() && tenant.is_none();
     let history = ctx.cluster().io_history();
     let mut report = history.report(&rows, whole_cluster, |node| visible.contains(node), limit);
     if whole_cluster {

@@ -39,6 +39,7 @@ mod restores;
 mod scans;
 pub(crate) mod schedules;
 pub(crate) mod scrubs;
+mod shares;
 mod sites;
 mod snapshots;
 pub mod status;
@@ -112,6 +113,8 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
         ))],
         // Initiators wait for a failover.
         vec![Box::new(targets::Targets::default())],
+        // The requests of clients wait for these.
+        vec![Box::new(shares::LimitShares)],
         // A follower may hang.
         vec![Box::new(reachability::Reachability::default())],
     ]

@@ -365,6 +365,7 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
                 relative: None,
                 awaits_data: false,
                 serves_early: volume.is_filling(*id),
+                terms: terms(volume),
                 // A possibly stale row may be older than a change of the setting, or than a rekey.
                 checksums: (volume.checksums.is_some() && !volume.maybe_stale)
                     .then(|| volume.has_checksums()),
@@ -375,6 +376,24 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
                 import: None,
             })
         })
+}
+
+fn terms(volume: &Volume) -> Option<proto::Terms> {
+    let tenant = volume.spec.tenant.clone().unwrap_or_default();
+    // Only the nodes of such a volume are told when its in-sync set changes.
+    if !volume.is_capped() {
+        return (!tenant.is_empty()).then(|| proto::Terms { tenant, ..Default::default() });
+    }
+    let copies = volume.row.in_sync().count();
+    Some(proto::Terms {
+        tenant,
+        total_iops: volume.tenant_total.requests.unwrap_or(0),
+        total_bytes_per_second: volume.tenant_total.bytes.unwrap_or(0),
+        ceiling_iops: volume.ceiling.requests.unwrap_or(0),
+        ceiling_bytes_per_second: volume.ceiling.bytes.unwrap_or(0),
+        copies: copies.try_into().unwrap_or(1),
+        is_resyncing: copies < volume.row.replicas.len(),
+    })
 }
 
 /// The desired state for a tombstone. The replica is deleted, unless it is held because its volume may need
@@ -394,6 +413,7 @@ fn removal(tombstone: &Tombstone) -> proto::Replica {
         relative: None,
         awaits_data: false,
         serves_early: false,
+        terms: None,
         format: None,
         checksums: None,
         import: None,

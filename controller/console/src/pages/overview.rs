@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::calls::Call;
-use stor_api::objects::{Check, Health, IoReport, Pool, Status, Tenant};
+use stor_api::objects::{Check, Health, IoReport, NamedIo, Pool, Status, Tenant};
 use stor_api::reads;
 
 use super::{logs, settings};
@@ -32,6 +32,7 @@ async fn cluster(session: &Session) -> api::Result<Markup> {
     let status: Status = session.api.send(reads::status()).await?;
     // The health is shown even if the rest is slow or fails, which is most likely during an outage.
     let shows_day = session.query.get("range") == "24h";
+    let tenant = session.query.get("tenant");
     let history = async {
         if shows_day {
             Some(within_limit(session.api.send(reads::history())).await)
@@ -40,7 +41,7 @@ async fn cluster(session: &Session) -> api::Result<Markup> {
         }
     };
     let (io, events, running, node_pools, history) = tokio::join!(
-        within_limit(session.api.send(read_busiest())),
+        within_limit(session.api.send(read_busiest(tenant))),
         within_limit(logs::recent_events(session, "", ROWS)),
         running_work(session, &status),
         within_limit(session.api.list(reads::pools())),
@@ -72,7 +73,8 @@ async fn cluster(session: &Session) -> api::Result<Markup> {
             (tile("/ui/controllers", online, controllers.len() as u64, "controllers online"))
         }
         nav.buttons aria-label="Time range" {
-            a.button href="/ui" aria-current=[(!shows_day).then_some("true")] { "5 minutes" }
+            a.button href="/ui" aria-current=[(!shows_day && tenant.is_empty()).then_some("true")] { "5 minutes" }
+            @if !tenant.is_empty() { a.button href={ "/ui?tenant=" (tenant) } aria-current="true" { "Tenant " (tenant) } }
             a.button href="/ui?range=24h" aria-current=[shows_day.then_some("true")] { "24 hours" }
         }
         @if let Some(history) = &history { (or_problem(history, chart::history)) } @else { (or_problem(&io, chart::all)) }
@@ -80,7 +82,10 @@ async fn cluster(session: &Session) -> api::Result<Markup> {
             (card("Capacity", "", table(["Pool", ">Nodes", "Used"], pools, "No pools yet. Open a storage node to create one.")))
             @if let Ok(io) = &io { (busiest(io)) }
         }
-        @if let Ok(io) = &io { (pool_loads(io)) }
+        @if let Ok(io) = &io && tenant.is_empty() {
+            @if !io.tenants.is_empty() { (busy("Tenant", &io.tenants, |name| html! { a href={ "/ui?tenant=" (name) } { (name) } })) }
+            (pool_loads(io))
+        }
         (running)
         (card("Recent events", html! { a href="/ui/events" { "All events" } }, or_problem(&events, |events| widgets::events(events, "No events yet."))))
         p.muted { "Cluster ID: " (status.cluster_id) }
@@ -130,8 +135,10 @@ async fn volumes_in_progress(session: &Session, work: &[String]) -> Vec<Summary>
     volumes
 }
 
-fn read_busiest() -> Call<IoReport> {
-    reads::io(None, ROWS.try_into().unwrap_or(1))
+/// Of one tenant, unless its name is empty.
+fn read_busiest(tenant: &str) -> Call<IoReport> {
+    let rows = ROWS.try_into().unwrap_or(1);
+    if tenant.is_empty() { reads::io(None, rows) } else { reads::io_of_tenant(tenant, rows) }
 }
 
 async fn within_limit<T>(part: impl Future<Output = api::Result<T>>) -> api::Result<T> {
@@ -146,7 +153,7 @@ fn or_problem<T>(part: &api::Result<T>, render: impl FnOnce(&T) -> Markup) -> Ma
 
 async fn of_tenant(session: &Session, name: &str) -> api::Result<Markup> {
     let tenant: Tenant = session.api.send(reads::tenant(name)).await?;
-    let io: IoReport = session.api.send(read_busiest()).await?;
+    let io: IoReport = session.api.send(read_busiest("")).await?;
     let pools: Vec<Pool> = session.api.list(reads::pools()).await?;
     let status: Status = session.api.send(reads::status()).await?;
     let running = running_work(session, &status).await;
@@ -157,7 +164,7 @@ async fn of_tenant(session: &Session, name: &str) -> api::Result<Markup> {
         (health(&status, "Your storage"))
         (chart::all(&io))
         div.columns {
-            (card("Quotas", "", widgets::facts(&[("Size", size), ("Volumes", count), ("Snapshots", snapshots), ("Pools", widgets::chips(pools)), ("I/O ceiling", widgets::limits(&tenant.ceiling))])))
+            (card("Quotas", "", widgets::facts(&[("Size", size), ("Volumes", count), ("Snapshots", snapshots), ("Pools", widgets::chips(pools)), ("I/O total", widgets::limits(&tenant.total())), ("I/O ceiling", widgets::limits(&tenant.ceiling))])))
             (busiest(&io))
         }
         (running)
@@ -199,8 +206,12 @@ fn pool_loads(io: &IoReport) -> Markup {
 }
 
 fn busiest(io: &IoReport) -> Markup {
-    let busy = io
-        .volumes
+    busy("Volume", &io.volumes, |name| link("volume", name))
+}
+
+fn busy(kind: &str, all: &[NamedIo], link: impl Fn(&str) -> Markup) -> Markup {
+    let noun = kind.to_lowercase();
+    let busy = all
         .iter()
         .filter(|volume| volume.rates.read_iops + volume.rates.write_iops > 0.0);
     let rows = busy.map(|volume| {
@@ -210,7 +221,7 @@ fn busiest(io: &IoReport) -> Markup {
             .flatten()
             .reduce(f64::max);
         [
-            link("volume", &volume.name),
+            link(&volume.name),
             text(chart::iops(rates.read_iops + rates.write_iops)),
             text(chart::throughput(
                 rates.read_bytes_per_second + rates.write_bytes_per_second,
@@ -219,12 +230,12 @@ fn busiest(io: &IoReport) -> Markup {
         ]
     });
     card(
-        "Busiest volumes",
+        &format!("Busiest {noun}s"),
         "",
         table(
-            ["Volume", ">IOPS", ">Throughput", ">Latency"],
+            [kind, ">IOPS", ">Throughput", ">Latency"],
             rows,
-            "No volume has I/O at the moment.",
+            &format!("No {noun} has I/O at the moment."),
         ),
     )
 }

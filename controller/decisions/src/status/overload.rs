@@ -99,7 +99,8 @@ pub(super) fn checks(rows: &[Volume], observed: &Observations) -> Vec<Check> {
             .collect();
         waiting.sort_by_key(|engine| std::cmp::Reverse(engine.backlog));
         let waiting = waiting.iter().filter_map(|engine| row(&engine.volume_id));
-        let waiting = waiting.filter(|row| row.row.owner.as_deref() == Some(node));
+        // A limit of the storage nodes causes a backlog too.
+        let waiting = waiting.filter(|row| row.row.owner.as_deref() == Some(node) && !row.is_capped());
         let names =
             busiest(waiting.filter(|row| row.row.replicas.values().all(|replica| has_room(&replica.node))));
         if !names.is_empty() {

@@ -54,6 +54,9 @@ pub struct IoReport {
     pub volumes: Vec<NamedIo>,
     /// The nodes on which the volumes are attached, highest IOPS first.
     pub nodes: Vec<NamedIo>,
+    /// The tenants of the volumes, highest IOPS first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tenants: Vec<NamedIo>,
     /// The pools, longest queue first. Only in the report of the whole cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<PoolLoad>,

@@ -25,6 +25,12 @@ pub struct TenantSpec {
     /// volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_snapshots: Option<u64>,
+    /// Limit on the sum of the reads and writes per second of all its volumes. Default: no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total_iops: Option<u64>,
+    /// Limit on the sum of the bytes per second of all its volumes. Default: no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total_bytes_per_second: Option<u64>,
 }
 
 /// Request to change a tenant. Absent fields are not changed.
@@ -43,6 +49,12 @@ pub struct TenantChange {
     /// Maximum number of snapshots. 0 removes the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_snapshots: Option<u64>,
+    /// Limit on the sum of the reads and writes per second of all its volumes. 0 removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total_iops: Option<u64>,
+    /// Limit on the sum of the bytes per second of all its volumes. 0 removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total_bytes_per_second: Option<u64>,
 }
 
 /// A tenant with its quotas and usage.
@@ -61,6 +73,12 @@ pub struct Tenant {
     /// Maximum number of snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_snapshots: Option<u64>,
+    /// Limit on the sum of the reads and writes per second of all its volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total_iops: Option<u64>,
+    /// Limit on the sum of the bytes per second of all its volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total_bytes_per_second: Option<u64>,
     /// Total size of the tenant's volumes in bytes. Each volume counts once.
     pub bytes: u64,
     /// Number of volumes.
@@ -77,4 +95,11 @@ pub struct Tenant {
     /// The I/O ceiling for each of its volumes.
     #[serde(default, skip_serializing_if = "Limits::is_unlimited")]
     pub ceiling: Limits,
+}
+
+impl Tenant {
+    /// The I/O limit on the sum of its volumes.
+    pub fn total(&self) -> Limits {
+        Limits { iops: self.total_iops, bytes_per_second: self.total_bytes_per_second }
+    }
 }

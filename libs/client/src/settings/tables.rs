@@ -61,6 +61,13 @@ pub(super) const TENANT: &[Setting] = &[
     setting("quota_snapshots", NUMBER)
         .form("--snapshots", "Number of snapshots", "no limit")
         .help("Maximum number of snapshots, each of which can grow as large as its volume; 0 means no limit"),
+    setting("total_iops", NUMBER)
+        .form("--total-iops", "IOPS of all volumes", "no limit")
+        .help("Limit on the reads and writes per second of all its volumes together; 0 removes it"),
+    setting("total_bandwidth", Rate)
+        .at("total_bytes_per_second")
+        .form("--total-bandwidth", "Bandwidth of all volumes per second", "no limit")
+        .help("Limit on the bytes per second of all its volumes together, such as 1Gi; 0 removes it"),
     MAX_IOPS,
     MAX_BANDWIDTH,
 ];

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stor_replication::ids::VolumeId;
-use stor_replication::pool_queue::{Class, Lane, PoolQueue, Request, STALL_INTERVAL, Turn};
+use stor_replication::pool_queue::{Class, Lane, PoolQueue, Request, STALL_INTERVAL, Terms, Turn};
 use stor_replication::time::Time;
 use uuid::Uuid;
 
@@ -20,6 +20,7 @@ struct Job {
     depth: usize,
     /// Its requests never complete.
     hangs: bool,
+    tenant: Option<&'static str>,
 }
 
 fn job(class: Class, bytes: u64, depth: usize) -> Job {
@@ -28,6 +29,7 @@ fn job(class: Class, bytes: u64, depth: usize) -> Job {
         bytes,
         depth,
         hangs: false,
+        tenant: None,
     }
 }
 
@@ -68,6 +70,8 @@ impl Disk {
             longest: Vec::new(),
         };
         for (index, job) in jobs.iter().enumerate() {
+            let terms = Terms { tenant: job.tenant.map(Into::into), ..Terms::default() };
+            disk.queue.set_terms(disk.now, volume(index), terms);
             (0..job.depth).for_each(|_| disk.submit(index));
         }
         for end in [length, 2 * length] {
@@ -91,6 +95,7 @@ impl Disk {
             bytes: self.jobs[index].bytes,
             is_timed: true,
             is_client_write: self.jobs[index].class == Class::Client,
+            transfer: None,
         };
         let now = self.now;
         if let Some(turn) = self.queue.submit(now, request, || (index, now)) {
@@ -141,6 +146,15 @@ fn busy_volumes_share_a_hard_disk_evenly_whatever_their_depths() {
         disk.completed
     );
     assert!((6..14).contains(&disk.running.len()), "{}", disk.running.len());
+}
+
+#[test]
+fn tenant_with_one_volume_gets_as_much_as_one_with_twenty() {
+    let of = |tenant| Job { tenant: Some(tenant), ..client(16) };
+    let mut jobs = vec![of("many"); 20];
+    jobs.push(of("one"));
+    let completed = Disk::hard_disk(&jobs).completed;
+    assert!((1480..1520).contains(&completed[20]) && completed[..20].iter().all(|count| (70..80).contains(count)), "{completed:?}");
 }
 
 #[test]

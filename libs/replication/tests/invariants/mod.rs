@@ -34,6 +34,7 @@ mod keepalive;
 mod l1_progress;
 mod l2_client_window;
 mod l3_pool_queue;
+mod l4_limits;
 mod large_replica;
 mod r10_large_maps;
 mod r10_out_of_sync_map;

@@ -11,7 +11,7 @@ use stor_device::{Held, Waker};
 use stor_host::lock;
 use stor_replication::body::Body;
 use stor_replication::ids::OpId;
-use stor_replication::pool_queue::{Class, Lane, Request, STALL_INTERVAL, Turn};
+use stor_replication::pool_queue::{Class, Lane, Request, STALL_INTERVAL, Transfer, Turn};
 use stor_replication::time::Time;
 use stor_replication::wire::Header;
 use stor_satellite_storage::pool::disk_queue::{DiskQueue, Waiter};
@@ -74,7 +74,8 @@ struct Pool {
     finished: Finished,
     /// The number of this thread's transfers that wait for their turns.
     waiting: usize,
-    last_completion: Time,
+    last_progress: Time,
+    next_release: Option<Time>,
     service_time: Option<Duration>,
 }
 
@@ -118,7 +119,8 @@ impl DiskTurns {
                 arrived: Vec::new(),
                 finished: Finished::default(),
                 waiting: 0,
-                last_completion: Time::default(),
+                last_progress: Time::default(),
+                next_release: None,
                 service_time: None,
             });
             self.pools.len() - 1
@@ -137,7 +139,8 @@ impl DiskTurns {
     /// The time by which [`Loop::exchange_turns`] must run again.
     pub(super) fn deadline(&self) -> Option<Time> {
         let has_finished = self.pools.iter().any(|pool| !pool.finished.is_empty());
-        (has_finished || self.has_waiting()).then(|| now() + STALL_INTERVAL)
+        let releases = self.pools.iter().filter(|pool| pool.waiting > 0).filter_map(|pool| pool.next_release);
+        (has_finished || self.has_waiting()).then(|| releases.fold(now() + STALL_INTERVAL, Time::min))
     }
 }
 
@@ -167,6 +170,11 @@ impl Served {
             is_timed: bytes > 0,
             is_client_write: class == Class::Client
                 && matches!(work, Work::Write { .. } | Work::Sync { .. } | Work::Page),
+            transfer: match work {
+                Work::Read { .. } => Some(Transfer::Read),
+                Work::Write { .. } | Work::Sync { .. } if bytes > 0 => Some(Transfer::Write),
+                _ => None,
+            },
         }
     }
 }
@@ -180,8 +188,8 @@ impl Loop<'_> {
             if pool.arrived.is_empty() && pool.finished.is_empty() && pool.waiting == 0 {
                 continue;
             }
-            if pool.last_completion.since(self.turns.node_rate.0) >= RATE_INTERVAL {
-                self.turns.node_rate = (pool.last_completion, node_rate());
+            if pool.last_progress.since(self.turns.node_rate.0) >= RATE_INTERVAL {
+                self.turns.node_rate = (pool.last_progress, node_rate());
             }
             pool.queue.with(|queue, now| {
                 pool.finished
@@ -189,7 +197,7 @@ impl Loop<'_> {
                     .borrow_mut()
                     .drain(..)
                     .for_each(|turn| queue.finish(now, turn));
-                pool.last_completion = queue.last_completion();
+                pool.last_progress = queue.last_progress(now);
                 pool.service_time = queue.service_time(now, self.turns.node_rate.1);
                 for (request, held) in pool.arrived.drain(..) {
                     let token = held.token;
@@ -206,6 +214,7 @@ impl Loop<'_> {
                     }
                 }
             });
+            pool.next_release = (pool.waiting > 0).then(|| pool.queue.with(|queue, _| queue.next_release())).flatten();
         }
         if self.turns.has_waiting() {
             self.start_granted();
@@ -261,7 +270,7 @@ impl Loop<'_> {
             match &operation.place {
                 Place::Waiting(index, _) => {
                     let pool = self.turns.pools.get(*index);
-                    let works = pool.is_some_and(|pool| now.since(pool.last_completion) < SUSPICIOUS_AFTER);
+                    let works = pool.is_some_and(|pool| now.since(pool.last_progress) < SUSPICIOUS_AFTER);
                     only_waits.entry(operation.key).or_insert(works);
                 }
                 Place::Running(OwnedTurn { turn: Some(turn), .. })

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use stor_replication::pool_queue::{Class, Lane, Request};
+use stor_replication::pool_queue::{Class, Lane, Request, Transfer};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{DiskAction, Event};
 use stor_satellite_network::payload::Data;
@@ -62,7 +62,7 @@ impl Loop<'_> {
                 lane: Lane::Data,
                 bytes: range.len,
                 is_timed: false,
-                is_client_write: false,
+                is_client_write: false, transfer: Some(Transfer::Write),
             };
             let write = move || file?.write_sharing(&relative, range, &bytes);
             self.spawn_task(

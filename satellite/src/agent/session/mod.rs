@@ -103,6 +103,8 @@ pub enum Command {
     Scan(proto::ScanRequest, mpsc::Sender<proto::FromSatellite>),
     /// Start the delayed resyncs of a volume.
     ResyncNow(proto::ResyncNow),
+    /// Let the pools use these parts of the limits.
+    SetShares(proto::Shares),
     /// Run these backup jobs and no others.
     SetBackupJobs(proto::BackupJobs),
     /// Stop acting as the node, because another machine has the same identity.

@@ -57,6 +57,7 @@ impl Storage {
     /// Updates everything that is derived from a volume's desired state.
     pub(super) fn desired_changed(&mut self, volume: VolumeId) {
         self.activity.activate(volume);
+        self.update_terms(volume);
         let desired = &self.desired;
         let replicas = || desired.replicas.range(replica_keys(volume)).map(|(key, _)| key);
         let copies = || {

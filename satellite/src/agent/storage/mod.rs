@@ -8,6 +8,7 @@ mod activity;
 mod chunks;
 mod file_watch;
 mod jobs;
+mod limits;
 mod pool_replacement;
 mod pool_state;
 mod replica_probe;
@@ -441,6 +442,7 @@ impl Storage {
                 {
                     let spec = self.spec(*key, wanted, report);
                     self.specs.insert(*key, spec);
+                    self.update_terms(key.0);
                 }
                 _ => {}
             }

@@ -30,6 +30,7 @@ fn load(store: &ReplicaStore) -> proto::PoolLoad {
         latency_us: u64::try_from(load.latency.as_micros()).unwrap_or(u64::MAX),
         saturated_seconds: u32::try_from(load.saturated_for.as_secs()).unwrap_or(u32::MAX),
         busiest_volume_ids: busiest.map(ToString::to_string).collect(),
+        demands: super::limits::demands(store),
     }
 }
 

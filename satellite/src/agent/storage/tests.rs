@@ -50,7 +50,7 @@ fn desired(pool: &Path, key: Key, action: ReplicaAction) -> Desired {
         source: None,
         relative: None,
         awaits_data: false,
-        serves_early: false,
+        serves_early: false, terms: stor_replication::pool_queue::Terms::default(),
         format: None,
         checksums: None,
         import: None,

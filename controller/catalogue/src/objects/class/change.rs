@@ -20,7 +20,8 @@ statements! {
     pub(crate) REVISE_CLASS_VOLUMES = "UPDATE volumes SET revision = ? WHERE class = ?";
     /// Marks the desired state as changed for every node that has attached a volume of class `?2`.
     pub(crate) TOUCH_CLASS_USERS = "UPDATE nodes SET desired = ?1 WHERE name IN (SELECT owner FROM volumes WHERE class = ?2 \
-        UNION ALL SELECT g.node FROM guests g JOIN volumes v ON v.id = g.volume WHERE v.class = ?2)";
+        UNION ALL SELECT g.node FROM guests g JOIN volumes v ON v.id = g.volume WHERE v.class = ?2 \
+        UNION ALL SELECT r.node FROM replicas r JOIN volumes v ON v.id = r.volume WHERE v.class = ?2)";
     DELETE_CLASS = "DELETE FROM classes WHERE name = ?";
 }
 

@@ -105,6 +105,9 @@ impl Apply<'_> {
         for node in owners.chain(before.secondaries.keys()) {
             self.touch(node).await?;
         }
+        if before.is_capped() && before.row.replicas != row.replicas {
+            self.touch_replica_nodes(before).await?;
+        }
         Ok(row)
     }
 

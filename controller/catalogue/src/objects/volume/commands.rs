@@ -21,6 +21,10 @@ impl RateLimits {
         self != Self::default()
     }
 
+    pub(crate) fn is_none(&self) -> bool {
+        !self.is_limited()
+    }
+
     /// The lower limit for each rate.
     #[must_use]
     pub fn lowest(self, other: Self) -> Self {

@@ -115,6 +115,8 @@ pub struct Volume {
     pub limits: RateLimits,
     /// The lower of the current ceilings of its tenant and its class.
     pub ceiling: RateLimits,
+    /// The limit on the sum of its tenant's volumes.
+    pub tenant_total: RateLimits,
     /// The current timeouts of the volume's class.
     pub timeouts: ClassTimeouts,
     /// Whether the volume has data locality, by its property or else by its class.
@@ -142,6 +144,11 @@ impl Volume {
     /// The I/O rate limits that the volume's engine enforces.
     pub fn effective_limits(&self) -> RateLimits {
         self.limits.lowest(self.ceiling)
+    }
+
+    /// Whether the storage nodes limit its I/O.
+    pub fn is_capped(&self) -> bool {
+        self.ceiling.is_limited() || self.tenant_total.is_limited()
     }
 
     /// The unfinished job that overwrites the volume.

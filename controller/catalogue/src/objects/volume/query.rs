@@ -66,6 +66,7 @@ statements! {
         COALESCE((SELECT c.timeouts FROM classes c WHERE c.name = v.class), '{}') AS timeouts, \
         COALESCE((SELECT c.ceiling FROM classes c WHERE c.name = v.class), '{}') AS class_ceiling, \
         COALESCE((SELECT t.ceiling FROM tenants t WHERE t.name = v.tenant), '{}') AS tenant_ceiling, \
+        COALESCE((SELECT t.total FROM tenants t WHERE t.name = v.tenant), '{}') AS tenant_total, \
         COALESCE(json_extract(v.properties, '$.\"stor/locality\"') = 'best-effort', \
         (SELECT c.locality FROM classes c WHERE c.name = v.class), 0) AS locality, \
         (SELECT json_group_array(json_object('snapshot', k.snapshot, 'name', n.name, 'replica', k.replica, \
@@ -236,6 +237,7 @@ impl FromRow<'_, SqliteRow> for Volume {
             timeouts: json(row, "timeouts")?,
             locality: row.try_get("locality")?,
             ceiling: RateLimits::lowest(json(row, "class_ceiling")?, json(row, "tenant_ceiling")?),
+            tenant_total: json(row, "tenant_total")?,
             limits: RateLimits {
                 requests: row.try_get("most_requests")?,
                 bytes: row.try_get("most_bytes")?,

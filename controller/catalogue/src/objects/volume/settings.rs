@@ -135,6 +135,7 @@ impl Apply<'_> {
             for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
                 self.touch(node).await?;
             }
+            self.touch_replica_nodes(&volume).await?;
         }
         let message = if spec == volume.spec {
             format!("The current rules of class {class} were applied to volume {name}.")

@@ -4,6 +4,7 @@ use stor_api::objects::ConsequenceKind::InterruptsIo;
 use stor_api::objects::{AttachmentState, Plan};
 use stor_api::size::{self, MIN_PLAUSIBLE_BANDWIDTH};
 use stor_catalogue::attachment::SecondaryChange;
+use stor_catalogue::tenant::ChangeTenant;
 use stor_catalogue::volume::{self, RateLimits};
 use stor_catalogue::{Action, target};
 use stor_decisions::status;
@@ -19,6 +20,7 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -
         Action::SetTenantCeiling(args) => {
             stall(&format!("Each volume of tenant {}", args.name), args.ceiling)
         }
+        Action::CreateTenant(spec) | Action::ChangeTenant(ChangeTenant { spec, .. }) => stall(&format!("Tenant {}", spec.name), spec.total),
         Action::Attach(attach) if attach.force => fencing(view, attach.volume, None).await?,
         Action::Detach(args) if args.force => fencing(view, args.volume, None).await?,
         Action::ChangeSecondary(args) if args.change == (SecondaryChange::Detach { force: true }) => {

@@ -19,6 +19,8 @@ const DEFAULT_LIMIT: u64 = 20;
 pub(in crate::handlers) struct IoParams {
     /// Report only this volume.
     volume: Option<String>,
+    /// Report only the volumes of this tenant.
+    tenant: Option<String>,
     /// Maximum number of volumes and of nodes to list, up to 1000. The default is 20.
     #[serde(default, deserialize_with = "crate::extract::limit")]
     #[param(value_type = u64, minimum = 1, maximum = 1000, required = false)]
@@ -30,7 +32,7 @@ pub(super) async fn get(
     Params(query): Params<IoParams>,
 ) -> HandlerResult {
     let limit = usize::try_from(query.limit.unwrap_or(DEFAULT_LIMIT)).unwrap_or(usize::MAX);
-    Ok(Json(io::report(&ctx, query.volume.as_deref(), limit).await?).into_response())
+    Ok(Json(io::report(&ctx, (query.volume.as_deref(), query.tenant.as_deref()), limit).await?).into_response())
 }
 
 pub(super) async fn history(Plain(ctx): Plain) -> HandlerResult {

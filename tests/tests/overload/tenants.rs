@@ -1,0 +1,43 @@
+//! A tenant that wants far more than its limit.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use stor_api::objects::IoReport;
+use stor_tests::cluster::{self, CLIENT};
+use stor_tests::volume::Volume;
+use stor_tests::wait;
+use stor_tests::writer::{OnLoss, Writer};
+
+#[test]
+fn limit_on_the_total_holds_and_removes_no_replica() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        cluster.storctl_line("tenant create a --total-iops 60")?;
+        let mut all = Vec::new();
+        for name in ["a.one", "a.two", "a.three"] {
+            cluster.storctl_line(&format!("volume create {name} 64Mi --tenant a"))?;
+            let volume = Volume::of(cluster, name);
+            let medium = volume.attach_socket()?;
+            all.push((volume, Writer::start(&medium, OnLoss::Fail)?, medium));
+        }
+        let wait_for_total = |expected: std::ops::Range<f64>| {
+            wait::that(wait::LONG, &format!("the tenant's IOPS are in {expected:?}"), || {
+                let report: IoReport = serde_json::from_str(&cluster.storctl_line("top --tenant a -o json")?)?;
+                let iops = report.tenants.first().map(|one| one.rates.read_iops + one.rates.write_iops);
+                Ok(if iops.is_some_and(|iops| expected.contains(&iops)) { Ok(()) } else { Err(format!("{iops:?}")) })
+            })
+        };
+        wait_for_total(54.0..66.0)?;
+
+        // Each request now waits for longer than a silent replica is given.
+        cluster.storctl_line("tenant set a --total-iops 2")?;
+        wait::until(wait::LONG, "a request has waited for long", || Ok(all[0].1.max_latency() > Duration::from_secs(6)))?;
+        all.iter().try_for_each(|(_, writer, _)| writer.wait_for(8))?;
+        cluster.wait_healthy()?;
+
+        cluster.storctl_line("tenant set a --total-iops 0")?;
+        wait_for_total(100.0..f64::MAX)?;
+        ensure!(!cluster.storctl_line("event list -o json")?.contains("replica-removed"));
+        all.into_iter().try_for_each(|(volume, writer, medium)| volume.verify_and_detach(CLIENT, &medium, writer.stop()?))
+    })
+}
