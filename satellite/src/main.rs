@@ -176,6 +176,9 @@ struct Run {
     /// Directory with the key files of encrypted volumes; by default, `keys` in the state directory.
     #[arg(long, env = "STOR_KEY_DIR", value_name = "DIR")]
     key_dir: Option<PathBuf>,
+    /// Shell command that prints the key of the encrypted volume $STOR_VOLUME, if no key file matches.
+    #[arg(long, env = "STOR_KEY_COMMAND", value_name = "COMMAND")]
+    key_command: Option<String>,
     /// Maximum number of volumes that resync a replica on this node at a time. The least redundant go first.
     #[arg(long, env = "STOR_MAX_RESYNCS", value_name = "N", default_value_t = DEFAULT_SLOTS, value_parser = max_resyncs)]
     max_resyncs: usize,
@@ -396,6 +399,7 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
         max_poll: Duration::from_micros(run.max_poll_microseconds),
         device_dir: run.device_dir,
         key_dir: run.key_dir,
+        key_command: run.key_command,
         max_resyncs: run.max_resyncs,
         transports: run
             .transports

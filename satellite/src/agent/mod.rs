@@ -92,6 +92,8 @@ pub struct Options {
     pub device_dir: PathBuf,
     /// The directory with the keys of encrypted volumes, or `None` for the default.
     pub key_dir: Option<PathBuf>,
+    /// The shell command that prints the key of an encrypted volume.
+    pub key_command: Option<String>,
     /// The maximum number of volumes that resync a replica on this node at a time.
     pub max_resyncs: usize,
     /// The transports that may be used, or `None` for all.
@@ -231,7 +233,7 @@ pub async fn run(
     let (asker, catalogue_queue) = crate::catalogue_requests::channel();
     let changed = Arc::new(Notify::new());
     let devices = Arc::new(KernelDevices::new(paths.clone(), options.device_dir.clone()));
-    let keys = Keys::new(options.key_dir.clone().unwrap_or_else(|| paths.keys()));
+    let keys = Keys::new(options.key_dir.clone().unwrap_or_else(|| paths.keys()), options.key_command.clone());
     let (attached, attached_receiver) = watch::channel(Vec::new());
     let (status_sender, status) = watch::channel(None);
     let renewals = tokio::sync::broadcast::Sender::new(local_api::MAX_CONCURRENT_CALLS);

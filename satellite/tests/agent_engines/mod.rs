@@ -509,7 +509,7 @@ fn agent(
         builds: stor_satellite::attach::builds::Builds::new(&fake_engine(), paths.clone(), None).unwrap(),
         asker: client,
         devices: Arc::<FakeDevices>::clone(devices),
-        keys: stor_satellite::attach::keys::Keys::new(paths.keys()),
+        keys: stor_satellite::attach::keys::Keys::new(paths.keys(), None),
         changed: Arc::new(Notify::new()),
     };
     (Volumes::find(Arc::new(context)).unwrap(), catalogue_task)

@@ -126,3 +126,27 @@ fn resync_scrub_clone_and_restore_need_no_key() -> anyhow::Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn key_command_opens_volumes_and_one_command_rekeys_those_of_a_key() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        let (old, new) = (key_file(cluster, "old", "old")?, key_file(cluster, "new", "new")?);
+        let other = key_file(cluster, "other", "other")?;
+        for (name, key) in [("a", &old), ("b", &old), ("c", &other)] {
+            cluster.storctl_line(&format!("volume create {name} 4Mi --encrypt --key-file {key}"))?;
+        }
+        cluster.storctl_line("volume create plain 4Mi")?;
+        cluster.kill(&[CLIENT])?;
+        cluster.start_one(CLIENT, &[("STOR_KEY_COMMAND", &format!("cat {new}"))])?;
+        cluster.wait_healthy()?;
+        let attach = |name| format!("volume attach {name} --node {CLIENT} --transport socket");
+        expect(cluster, &attach("a"), 1, "the key command has printed a wrong key")?;
+
+        let rekey = format!("volume rekey --all --key-file {old} --new-key-file {new}");
+        ensure!(cluster.storctl_line(&rekey)?.matches("has the new key").count() == 2);
+        expect(cluster, &rekey, 0, "volume b already has the new key")?;
+        expect(cluster, &attach("a"), 0, "")?;
+        expect(cluster, &attach("b"), 0, "")?;
+        expect(cluster, &attach("c"), 1, "wrong key")
+    })
+}

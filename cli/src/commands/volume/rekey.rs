@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueHint};
 use stor_api::calls;
+use stor_api::client::Filter;
 use stor_api::objects::Rekey;
 
 use crate::commands::completion;
@@ -17,8 +18,11 @@ use crate::parse;
 #[derive(Debug, Args)]
 pub(crate) struct RekeyArgs {
     /// Volume name
-    #[arg(add = completion::volumes(), value_parser = parse::existing)]
-    name: String,
+    #[arg(add = completion::volumes(), value_parser = parse::existing, required_unless_present = "all")]
+    name: Option<String>,
+    /// Change every volume that has the current key
+    #[arg(long, conflicts_with = "name")]
+    all: bool,
     /// File with the current passphrase or key
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     key_file: PathBuf,
@@ -29,7 +33,27 @@ pub(crate) struct RekeyArgs {
 
 pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Failure> {
     let (old, new) = (KeyFile::read(&args.key_file)?, KeyFile::read(&args.new_key_file)?);
-    let (name, object) = (&args.name, format!("volume {}", args.name));
+    let keys = (&old, &new);
+    if let Some(name) = &args.name {
+        return rekey_one(context, name, keys).await;
+    }
+    // A repeated command finds its volumes with the new key.
+    let mut volumes = context.client.volumes(&Filter::default()).await?;
+    volumes.retain(|one| one.encrypted && [&old, &new].iter().any(|key| key.open("", one.wrapped_key.as_deref()).is_ok()));
+    if volumes.is_empty() {
+        let title = format!("no volume has the key in {}", args.key_file.display());
+        return Err(Failure::new(Exit::Unauthorized, title).help("pass the file with the current key"));
+    }
+    let trash = context.client.deleted_volumes(&Filter::default()).await?;
+    for volume in trash.iter().filter(|one| old.open("", one.wrapped_key.as_deref()).is_ok()) {
+        context.out.remark(&format!("volume {} in the trash keeps the old key", volume.name));
+    }
+    let names: Vec<String> = volumes.into_iter().map(|one| one.name).collect();
+    context.for_all(&names, async |context: &Context, name: &str| rekey_one(context, name, keys).await).await
+}
+
+async fn rekey_one(context: &Context, name: &str, (old, new): (&KeyFile, &KeyFile)) -> Result<(), Failure> {
+    let object = format!("volume {name}");
     let current = context.client.volume(name).await?.wrapped_key;
     match new.open(&object, current.as_deref()) {
         Ok(_) => {

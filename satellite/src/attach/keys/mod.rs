@@ -1,9 +1,10 @@
 //! The search for the data keys of encrypted volumes.
 //!
-//! A passphrase comes from a file in the key directory, or from the CSI driver through the local API. File
-//! access and key derivations run on blocking threads, and only one of each at a time. That bounds the memory
+//! A passphrase comes from a file in the key directory, from the key command, or from the CSI driver through the local API.
+//! File access and key derivations run on blocking threads, and only one of each at a time. That bounds the memory
 //! of the derivations, and the threads that a hung file system can hold.
 
+mod command;
 mod directory;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,8 @@ use directory::{FileVersion, Listing, MAX_CANDIDATES};
 
 /// Interval at which a locked volume checks the key directory for new or changed files.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The same on a node with a key command, which each search runs again.
+const COMMAND_INTERVAL: Duration = Duration::from_secs(10);
 const DIRECTORY_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The data key, or a message for the user that says why it has not been found yet.
@@ -32,6 +35,7 @@ pub(super) type SearchResult = Result<DataKey, String>;
 #[derive(Debug)]
 pub struct Keys {
     dir: PathBuf,
+    command: Option<String>,
     file_access: Arc<Semaphore>,
     derivation: Arc<Semaphore>,
     /// The file that last matched. Many volumes usually share one key.
@@ -55,10 +59,11 @@ impl Drop for Search {
 }
 
 impl Keys {
-    /// Uses the key directory `dir`, which need not exist.
-    pub fn new(dir: PathBuf) -> Arc<Self> {
+    /// Uses the key directory `dir`, which need not exist, and then `command`.
+    pub fn new(dir: PathBuf, command: Option<String>) -> Arc<Self> {
         Arc::new(Self {
             dir,
+            command: command.filter(|line| !line.trim().is_empty()),
             file_access: Arc::new(Semaphore::new(1)),
             derivation: Arc::new(Semaphore::new(1)),
             last_match: Mutex::default(),
@@ -76,11 +81,11 @@ impl Keys {
         let task = tokio::spawn(async move {
             let mut wrong = BTreeSet::new();
             while sender
-                .send(keys.scan(&name, &wrapped, &mut wrong).await)
+                .send(keys.find((volume, &name), &wrapped, &mut wrong).await)
                 .await
                 .is_ok()
             {
-                tokio::time::sleep(RESCAN_INTERVAL).await;
+                tokio::time::sleep(keys.command.as_ref().map_or(RESCAN_INTERVAL, |_| COMMAND_INTERVAL)).await;
             }
         });
         Search {
@@ -99,6 +104,23 @@ impl Keys {
             drop(sender.send(Ok(key)).await);
         }
         Ok(())
+    }
+
+    /// Tries the key directory, and then the command.
+    async fn find(&self, volume: (VolumeId, &str), wrapped_key: &str, wrong: &mut BTreeSet<FileVersion>) -> SearchResult {
+        let found = self.scan(volume.1, wrapped_key, wrong).await;
+        let Some(line) = self.command.as_ref().filter(|_| found.is_err()) else {
+            return found;
+        };
+        let problem = match command::run(line, volume, command::TIMEOUT).await {
+            Ok(passphrase) => match self.unwrap(wrapped_key.to_owned(), passphrase).await {
+                Ok(key) => return Ok(key),
+                Err(Error::WrongKey) => "has printed a wrong key".to_owned(),
+                Err(error) => return Err(format!("cannot unwrap the volume's key: {error}")),
+            },
+            Err(problem) => problem,
+        };
+        Err(format!("the volume is encrypted, and the key command {problem}; check the setting key_command of this node, and its key service"))
     }
 
     /// Tries the files of the key directory that are not known to be `wrong`.
