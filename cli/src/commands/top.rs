@@ -29,9 +29,9 @@ pub(crate) struct TopArgs {
 pub(crate) async fn run(context: &Context, args: &TopArgs) -> Result<(), Failure> {
     let show = async |context: &Context| {
         let report = match &args.tenant {
- Some(tenant) => context.client.io_of_tenant(tenant, args.limit).await?,
- None => context.client.io(args.volume.as_deref(), args.limit).await?,
-};
+            Some(tenant) => context.client.io_of_tenant(tenant, args.limit).await?,
+            None => context.client.io(args.volume.as_deref(), args.limit).await?,
+        };
         context.out.object(&report, render)
     };
     if args.once || !watch::redraws(context) {

@@ -22,7 +22,9 @@ use uuid::Uuid;
 use crate::Time;
 pub use crate::context::By;
 use crate::context::{Apply, ApplyResult};
-use crate::feature_version::{ATOMIC_CHANGES, DEFAULT_TRASH, FILLS, GRANTED_ACCESS, NAMED_CAUSES, TENANT_TOTALS};
+use crate::feature_version::{
+    ATOMIC_CHANGES, DEFAULT_TRASH, FILLS, GRANTED_ACCESS, NAMED_CAUSES, TENANT_TOTALS,
+};
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
     expendable, login, mirror, node, pool, recovery, remote, replica, schedule, scrub, signing_key, snapshot,

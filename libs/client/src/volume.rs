@@ -62,7 +62,11 @@ fn creating(volume: &Volume) -> GoalState<Volume> {
              it elsewhere: storctl volume delete {name}"
         )));
     }
-    status.extend(copied.map(|_| "copying the snapshot".to_owned()));
+    status.extend(
+        copied
+            .filter(|_| volume.fill.is_none())
+            .map(|_| "copying the snapshot".to_owned()),
+    );
     GoalState::Pending(status.join("; "), copied)
 }
 

@@ -197,7 +197,10 @@ impl<T> PoolQueue<T> {
             depth: 0,
             waiting: 0,
             limits: Limits::new(),
-            classes: Class::ALL.map(|_| ClassQueue { tag: 0, tenants: Fair::default() }),
+            classes: Class::ALL.map(|_| ClassQueue {
+                tag: 0,
+                tenants: Fair::default(),
+            }),
             clock: 0,
             idle_latency: IdleLatency::default(),
             request_cost: 100_000,
@@ -218,7 +221,11 @@ impl<T> PoolQueue<T> {
         if holder.is_none() && self.waiting == 0 && self.window.has_room(self.in_flight) {
             return Some(self.begin(now, request, now));
         }
-        let waiting = Waiting { request, arrived: now, waiter: waiter() };
+        let waiting = Waiting {
+            request,
+            arrived: now,
+            waiter: waiter(),
+        };
         match holder {
             Some(account) => self.limits.hold(account, waiting),
             None => self.enqueue(now, waiting),
@@ -229,13 +236,26 @@ impl<T> PoolQueue<T> {
     fn enqueue(&mut self, now: Time, waiting: Waiting<T>) {
         self.measure(now);
         let (volume, credit) = (waiting.request.volume, IDLE_CREDIT * self.request_cost);
-        let tenant = self.limits.tenant(volume).filter(|_| !mutation!(TenantsShareOneTurn));
-        let volume = if mutation!(VolumesShareOneTurn) { VolumeId::default() } else { volume };
-        let Some(class) = self.classes.get_mut(waiting.request.class as usize) else { return };
+        let tenant = self
+            .limits
+            .tenant(volume)
+            .filter(|_| !mutation!(TenantsShareOneTurn));
+        let volume = if mutation!(VolumesShareOneTurn) {
+            VolumeId::default()
+        } else {
+            volume
+        };
+        let Some(class) = self.classes.get_mut(waiting.request.class as usize) else {
+            return;
+        };
         if class.tenants.is_empty() {
             class.tag = class.tag.max(self.clock);
         }
-        class.tenants.join(tenant, credit).join(volume, credit).push(waiting);
+        class
+            .tenants
+            .join(tenant, credit)
+            .join(volume, credit)
+            .push(waiting);
         self.waiting += 1;
     }
 
@@ -264,7 +284,13 @@ impl<T> PoolQueue<T> {
         self.limits.release(now);
         while let Some(waiting) = self.limits.released.pop_front() {
             // The wait for a limit is no load of the pool.
-            self.enqueue(now, Waiting { arrived: now, ..waiting });
+            self.enqueue(
+                now,
+                Waiting {
+                    arrived: now,
+                    ..waiting
+                },
+            );
         }
         if self.waiting == 0 {
             return None;

@@ -234,9 +234,9 @@ impl Node {
                     }
                 }
                 Command::SetShares(shares) => {
- status_changed = false;
- self.storage.set_shares(&shares);
- }
+                    status_changed = false;
+                    self.storage.set_shares(&shares);
+                }
                 Command::SetBackupJobs(jobs) => self.storage.set_backup_jobs(&jobs),
                 Command::Quarantine if self.quarantined => {}
                 Command::Quarantine => {

@@ -233,7 +233,10 @@ pub async fn run(
     let (asker, catalogue_queue) = crate::catalogue_requests::channel();
     let changed = Arc::new(Notify::new());
     let devices = Arc::new(KernelDevices::new(paths.clone(), options.device_dir.clone()));
-    let keys = Keys::new(options.key_dir.clone().unwrap_or_else(|| paths.keys()), options.key_command.clone());
+    let keys = Keys::new(
+        options.key_dir.clone().unwrap_or_else(|| paths.keys()),
+        options.key_command.clone(),
+    );
     let (attached, attached_receiver) = watch::channel(Vec::new());
     let (status_sender, status) = watch::channel(None);
     let renewals = tokio::sync::broadcast::Sender::new(local_api::MAX_CONCURRENT_CALLS);

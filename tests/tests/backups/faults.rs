@@ -173,9 +173,11 @@ fn repair(target: &Target) -> anyhow::Result<()> {
                 .write_all_at(b"damage", MIB)?;
         }
         refused(cluster, "backup verify db1@b --remote r", "damaged")?;
-        cluster.expect_damage()?;
         refused(cluster, "backup restore db1@b --remote r --as db2", "damaged")?;
+        let job = super::filling::check_is_filling(cluster)?.id;
         back_up(cluster, "db1@next")?;
+        wait_until_done(cluster, &job)?;
+        check_replicas(cluster, "db2", expected)?;
         for name in ["b", "next"] {
             cluster.storctl_line(&format!("backup verify db1@{name} --remote r"))?;
             cluster.storctl_line(&format!("backup restore db1@{name} --remote r --as {name}"))?;

@@ -1,6 +1,7 @@
 //! Volumes that serve while they fill from a backup, and views of backups.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -17,6 +18,7 @@ use super::{
     MIB, Target, back_up, check_replicas, digest, files_below, fill, noise, refused, set_limit, wait_for_job,
     wait_until_done, write,
 };
+use crate::snapshots::damage::flip;
 
 /// The part of a backup that a writer uses.
 const SLOTS: usize = 2048;
@@ -206,8 +208,9 @@ fn replica_moves_and_volume_grows_during_a_fill() -> anyhow::Result<()> {
     })
 }
 
-#[test]
-fn damaged_chunk_fails_only_its_reads_and_the_volume_keeps_its_writes() -> anyhow::Result<()> {
+/// Lets a written volume fill from a backup with one damaged chunk, which a client then fails to read. `resolve` gets the job
+/// and the pack, and returns the number of chunks that stay unreadable.
+fn check_damaged_chunk(resolve: fn(&Cluster, &str, &Path) -> anyhow::Result<usize>) -> anyhow::Result<()> {
     let target = Target::directory()?;
     cluster::with(|cluster| {
         cluster.expect_damage()?;
@@ -216,27 +219,54 @@ fn damaged_chunk_fails_only_its_reads_and_the_volume_keeps_its_writes() -> anyho
         back_up(cluster, "db1@b")?;
         let mut packs = files_below(&target.path())?;
         packs.retain(|path| path.metadata().is_ok_and(|file| file.len() > MIB));
-        crate::snapshots::damage::flip(&packs[0], MIB / 2)?;
-        let job = restore_slowly(cluster, "db1@b", SLOW)?;
+        flip(&packs[0], MIB / 2)?;
+        refused(cluster, "backup restore db1@b --as db2", "is damaged")?;
         let mut handle = Volume::of(cluster, "db2").attach_socket()?.open()?;
-        handle.write(SIZE - MIB, &noise(9, MIB))?;
+        let mut expected: Vec<u8> = (0..8).flat_map(|at| noise(at, MIB)).collect();
+        handle.write(8 * MIB, &noise(9, MIB))?;
         handle.flush()?;
-        set_limit(cluster, "0")?;
-        let job = wait_for_job(cluster, &job, |job| job.state == BackupJobState::Failed)?;
-        ensure!(format!("{job:?}").contains("is damaged"), "{job:?}");
-
-        let (mut actual, mut lost) = (vec![0; 64 << 10], 0);
-        let expected: Vec<u8> = (0..8).flat_map(|at| noise(at, MIB)).collect();
-        for (offset, expected) in (0..).step_by(actual.len()).zip(expected.chunks(actual.len())) {
-            match handle.read(offset, &mut actual) {
-                Ok(()) => ensure!(actual == expected, "wrong data at {offset}"),
-                Err(_) => lost += 1,
+        expected.extend(noise(9, MIB));
+        let mut count_unreadable = || {
+            let (mut actual, mut lost) = (vec![0; 64 << 10], 0);
+            for (offset, expected) in (0..).step_by(actual.len()).zip(expected.chunks(actual.len())) {
+                match handle.read(offset, &mut actual) {
+                    Ok(()) => ensure!(actual == expected, "wrong data at {offset}"),
+                    Err(_) => lost += 1,
+                }
             }
-        }
-        ensure!(lost == 1, "{lost} chunks are unreadable");
-        handle.read(SIZE - MIB, &mut actual)?;
-        ensure!(noise(9, MIB).starts_with(&actual));
-        cluster.wait_check("BACKUP_DAMAGED").map(drop)
+            Ok(lost)
+        };
+        ensure!(count_unreadable()? == 1);
+        cluster.wait_check("BACKUP_DAMAGED")?;
+        ensure!(
+            cluster
+                .wait_check("VOLUME_FILL_BLOCKED")?
+                .remedy
+                .contains("backup cancel")
+        );
+        let lost = resolve(cluster, &check_is_filling(cluster)?.id, &packs[0])?;
+        ensure!(count_unreadable()? == lost);
+        Ok(())
+    })
+}
+
+#[test]
+fn damaged_chunk_arrives_when_the_backup_is_repaired() -> anyhow::Result<()> {
+    check_damaged_chunk(|cluster, job, pack| {
+        flip(pack, MIB / 2)?;
+        wait_until_done(cluster, job)?;
+        cluster.storctl_line("backup verify db1@b")?;
+        Volume::of(cluster, "db2").check_scrub_is_clean()?;
+        cluster.wait_healthy().map(|()| 0)
+    })
+}
+
+#[test]
+fn damaged_chunk_that_is_given_up_becomes_lost_sectors() -> anyhow::Result<()> {
+    check_damaged_chunk(|cluster, job, _| {
+        cluster.storctl_line(&format!("backup cancel {job} --yes"))?;
+        wait_for_job(cluster, job, |job| job.state == BackupJobState::Failed)?;
+        cluster.wait_check("VOLUME_DAMAGED").map(|_| 1)
     })
 }
 
@@ -287,8 +317,11 @@ fn view_downloads_only_what_is_read_and_ends() -> anyhow::Result<()> {
         let job = wait_for_job(cluster, &job, |job| job.downloaded_bytes >= MIB)?;
         ensure!(job.downloaded_bytes < 4 * MIB, "{job:?}");
         cluster.wait_healthy()?;
+        refused(cluster, "volume scrub view", "only a view")?;
+        ensure!(!cluster.storctl_line("dump")?.contains("name: view"));
         view.detach(CLIENT)?;
         super::wait_until_gone(cluster, "view")?;
+        wait_until_done(cluster, &job.id)?;
         ensure!(cluster.storctl_line("volume list --deleted -o name")?.is_empty());
         cluster.storctl_line("backup delete db1@b --yes")?;
         cluster.storctl_line("backup purge db1@b --yes")?;

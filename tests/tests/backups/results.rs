@@ -91,6 +91,7 @@ fn damage_is_shown_until_the_backup_is_repaired_or_deleted() -> anyhow::Result<(
         damage()?;
         refused(cluster, "backup restore db@b --as copy", "under a new name")?;
         expect_shown(true)?;
+        cluster.storctl_line("volume delete copy --yes")?;
         // Another cluster may delete the backup.
         fs::remove_file(target.path().join("backups/db/b.json"))?;
         cluster.storctl_line("backup delete db@b --yes")?;

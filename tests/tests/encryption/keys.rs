@@ -140,7 +140,12 @@ fn key_command_opens_volumes_and_one_command_rekeys_those_of_a_key() -> anyhow::
         cluster.start_one(CLIENT, &[("STOR_KEY_COMMAND", &format!("cat {new}"))])?;
         cluster.wait_healthy()?;
         let attach = |name| format!("volume attach {name} --node {CLIENT} --transport socket");
-        expect(cluster, &attach("a"), 1, "the key command has printed a wrong key")?;
+        expect(
+            cluster,
+            &attach("a"),
+            1,
+            "the key command has printed a wrong key",
+        )?;
 
         let rekey = format!("volume rekey --all --key-file {old} --new-key-file {new}");
         ensure!(cluster.storctl_line(&rekey)?.matches("has the new key").count() == 2);

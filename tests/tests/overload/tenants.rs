@@ -21,23 +21,43 @@ fn limit_on_the_total_holds_and_removes_no_replica() -> anyhow::Result<()> {
             all.push((volume, Writer::start(&medium, OnLoss::Fail)?, medium));
         }
         let wait_for_total = |expected: std::ops::Range<f64>| {
-            wait::that(wait::LONG, &format!("the tenant's IOPS are in {expected:?}"), || {
-                let report: IoReport = serde_json::from_str(&cluster.storctl_line("top --tenant a -o json")?)?;
-                let iops = report.tenants.first().map(|one| one.rates.read_iops + one.rates.write_iops);
-                Ok(if iops.is_some_and(|iops| expected.contains(&iops)) { Ok(()) } else { Err(format!("{iops:?}")) })
-            })
+            wait::that(
+                wait::LONG,
+                &format!("the tenant's IOPS are in {expected:?}"),
+                || {
+                    let report: IoReport =
+                        serde_json::from_str(&cluster.storctl_line("top --tenant a -o json")?)?;
+                    let iops = report
+                        .tenants
+                        .first()
+                        .map(|one| one.rates.read_iops + one.rates.write_iops);
+                    Ok(if iops.is_some_and(|iops| expected.contains(&iops)) {
+                        Ok(())
+                    } else {
+                        Err(format!("{iops:?}"))
+                    })
+                },
+            )
         };
         wait_for_total(54.0..66.0)?;
 
         // Each request now waits for longer than a silent replica is given.
         cluster.storctl_line("tenant set a --total-iops 2")?;
-        wait::until(wait::LONG, "a request has waited for long", || Ok(all[0].1.max_latency() > Duration::from_secs(6)))?;
+        wait::until(wait::LONG, "a request has waited for long", || {
+            Ok(all[0].1.max_latency() > Duration::from_secs(6))
+        })?;
         all.iter().try_for_each(|(_, writer, _)| writer.wait_for(8))?;
         cluster.wait_healthy()?;
 
         cluster.storctl_line("tenant set a --total-iops 0")?;
         wait_for_total(100.0..f64::MAX)?;
-        ensure!(!cluster.storctl_line("event list -o json")?.contains("replica-removed"));
-        all.into_iter().try_for_each(|(volume, writer, medium)| volume.verify_and_detach(CLIENT, &medium, writer.stop()?))
+        ensure!(
+            !cluster
+                .storctl_line("event list -o json")?
+                .contains("replica-removed")
+        );
+        all.into_iter().try_for_each(|(volume, writer, medium)| {
+            volume.verify_and_detach(CLIENT, &medium, writer.stop()?)
+        })
     })
 }

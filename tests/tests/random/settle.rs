@@ -8,7 +8,7 @@ use std::{fs, thread};
 use anyhow::ensure;
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{
-    Check, ChecksumState, Node, ReplicaState, Schedule, ScrubState, Severity, SnapshotCopy,
+    BackupJob, Check, ChecksumState, Node, ReplicaState, Schedule, ScrubState, Severity, SnapshotCopy,
     SnapshotCopyState, SnapshotState,
 };
 use stor_tests::cluster::{CLIENT, POOL, STORAGE};
@@ -250,6 +250,17 @@ impl World {
             .iter()
             .find(|job| !job.state.is_finished())
             .map(|job| format!("{job:?}"));
+        // The restore of a backup that the test has damaged waits for a repair.
+        let is_stalled = |job: &&BackupJob| job.pace.is_some_and(|pace| pace.stalled);
+        for job in Vec::from_iter(
+            jobs.iter()
+                .filter(is_stalled)
+                .filter(|_| !self.damaged_packs.is_empty()),
+        ) {
+            let id = job.target.as_ref().and_then(|name| self.id_of(name));
+            self.model.kept.remove(&id.unwrap_or_default());
+            self.step(&format!("backup cancel {}", job.id))?;
+        }
         let mut snapshots = self.view.snapshots.iter();
         let snapshot =
             snapshots.find(|one| matches!(one.state, SnapshotState::Creating | SnapshotState::Deleting));

@@ -68,7 +68,7 @@ impl Follower {
         while !job.state.is_finished() {
             if job.pace.is_some_and(|pace| pace.stalled) {
                 let failure = Failure::failed(format!(
-                    "{operation} has made no progress for ten minutes, and keeps trying"
+                    "{operation} cannot get the rest of its data, and keeps trying"
                 ));
                 return Err(failure
                     .detail(job.reason.unwrap_or_default())
@@ -141,7 +141,7 @@ pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
         let effect = if before.in_place {
             "A partly restored volume cannot be attached"
         } else {
-            "The new volume will be deleted"
+            "A new volume that was never attached is deleted, and any other gives up the damaged data of its backup"
         };
         let question = format!("The {} will be cancelled. {effect}.", render::operation(&before));
         context.confirm(&question, &format!("storctl backup cancel {id}"))?;
@@ -153,6 +153,8 @@ pub(super) async fn cancel(context: &Context, id: &str) -> Result<(), Failure> {
                 "job {id} has already ended ({}); nothing was changed\n",
                 job.state.word()
             )
+        } else if !job.state.is_finished() && job.pace.is_some() {
+            "the damaged data is given up; the job ends when the rest has arrived\n".to_owned()
         } else {
             let next = recovery(job).map_or_default(|help| format!("; {help}"));
             format!("{} cancelled{next}\n", render::operation(job))

@@ -62,7 +62,7 @@ pub(crate) enum BackupVerb {
         #[arg(long, conflicts_with = "job", add = completion::volumes(), value_parser = parse::existing)]
         volume: Option<String>,
     },
-    /// Cancel a job; this deletes the new volume of a restore, and is refused once that has been attached
+    /// Cancel a job; a restore loses its new volume, or only its damaged data if that volume has been attached
     Cancel {
         /// Job ID
         #[arg(add = completion::backup_jobs(), value_parser = parse::existing)]

@@ -89,6 +89,7 @@ pub(super) fn convert(kind: Kind, item: &Value) -> Object {
             Some("being deleted")
         }
         Kind::Volume if at(item, "standby") == true => Some("managed by a mirror"),
+        Kind::Volume if at(item, "view_ends").is_string() => Some("a view of a backup"),
         Kind::Volume if has_property("kubernetes/") => Some("managed by Kubernetes"),
         Kind::Volume if has_property(DRBD_NAME_PROPERTY) => Some(LINSTOR),
         _ => None,

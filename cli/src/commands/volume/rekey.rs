@@ -39,17 +39,31 @@ pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Fail
     }
     // A repeated command finds its volumes with the new key.
     let mut volumes = context.client.volumes(&Filter::default()).await?;
-    volumes.retain(|one| one.encrypted && [&old, &new].iter().any(|key| key.open("", one.wrapped_key.as_deref()).is_ok()));
+    volumes.retain(|one| {
+        one.encrypted
+            && [&old, &new]
+                .iter()
+                .any(|key| key.open("", one.wrapped_key.as_deref()).is_ok())
+    });
     if volumes.is_empty() {
         let title = format!("no volume has the key in {}", args.key_file.display());
         return Err(Failure::new(Exit::Unauthorized, title).help("pass the file with the current key"));
     }
     let trash = context.client.deleted_volumes(&Filter::default()).await?;
-    for volume in trash.iter().filter(|one| old.open("", one.wrapped_key.as_deref()).is_ok()) {
-        context.out.remark(&format!("volume {} in the trash keeps the old key", volume.name));
+    for volume in trash
+        .iter()
+        .filter(|one| old.open("", one.wrapped_key.as_deref()).is_ok())
+    {
+        context
+            .out
+            .remark(&format!("volume {} in the trash keeps the old key", volume.name));
     }
     let names: Vec<String> = volumes.into_iter().map(|one| one.name).collect();
-    context.for_all(&names, async |context: &Context, name: &str| rekey_one(context, name, keys).await).await
+    context
+        .for_all(&names, async |context: &Context, name: &str| {
+            rekey_one(context, name, keys).await
+        })
+        .await
 }
 
 async fn rekey_one(context: &Context, name: &str, (old, new): (&KeyFile, &KeyFile)) -> Result<(), Failure> {

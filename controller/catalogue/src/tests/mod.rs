@@ -72,7 +72,8 @@ fn tenant(name: &str) -> StoredTenantSpec {
         pools: Vec::new(),
         max_bytes: None,
         max_volumes: None,
-        max_snapshots: None, total: crate::volume::RateLimits::default(),
+        max_snapshots: None,
+        total: volume::RateLimits::default(),
     }
 }
 

@@ -55,7 +55,8 @@ async fn granted() -> Catalogue {
             pools: Vec::new(),
             max_bytes: None,
             max_volumes: None,
-            max_snapshots: None, total: crate::volume::RateLimits::default(),
+            max_snapshots: None,
+            total: volume::RateLimits::default(),
         };
         c.run(Action::CreateTenant(spec)).await.unwrap();
     }

@@ -121,8 +121,8 @@ impl IoHistory {
                 *volumes.entry(&row.name).or_default() += rates;
                 *nodes.entry(node).or_default() += rates;
                 if let Some(tenant) = &row.spec.tenant {
- *tenants.entry(tenant).or_default() += rates;
- }
+                    *tenants.entry(tenant).or_default() += rates;
+                }
             }
         }
         nodes.retain(|node, _| is_visible_node(node));

@@ -4,20 +4,26 @@ use std::collections::BTreeSet;
 
 use stor_api::objects::{ClusterHistory, IoReport, Pool};
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{node, tenant};
 use stor_catalogue::volume::{self, VolumeFilter};
+use stor_catalogue::{node, tenant};
 use stor_decisions::status;
 
-use super::{OperationError, Result};
 use super::lookup::require_volume;
+use super::{OperationError, Result};
 use crate::cluster::Context;
 
 /// Reports the I/O of one volume, of one tenant, or of all that the caller may see. Lists at most `limit` volumes, nodes
 /// and pools.
-pub async fn report(ctx: &Context, (volume, tenant): (Option<&str>, Option<&str>), limit: usize) -> Result<IoReport> {
+pub async fn report(
+    ctx: &Context,
+    (volume, tenant): (Option<&str>, Option<&str>),
+    limit: usize,
+) -> Result<IoReport> {
     let mut view = ctx.read_view().await?;
     if let Some(name) = tenant {
-        let found = tenant::tenant(view.rows(), name).await?.filter(|row| view.may_see(Some(&row.spec.name)));
+        let found = tenant::tenant(view.rows(), name)
+            .await?
+            .filter(|row| view.may_see(Some(&row.spec.name)));
         found.ok_or_else(|| OperationError::not_found(Kind::Tenant, name))?;
     }
     let tenant = tenant.or(ctx.tenant());

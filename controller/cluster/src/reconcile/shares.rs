@@ -34,7 +34,10 @@ impl Task for LimitShares {
             }
             let mut view = cluster.local_read_view().await?;
             let nodes = node::nodes(view.rows()).await?.into_iter();
-            let storage: BTreeSet<_> = nodes.filter(|node| node.kind == NodeKind::Storage).map(|node| node.name).collect();
+            let storage: BTreeSet<_> = nodes
+                .filter(|node| node.kind == NodeKind::Storage)
+                .map(|node| node.name)
+                .collect();
             for (node, own) in shares(&view.end(), |node| storage.contains(node)) {
                 cluster.sessions.send(&node, Kind::Shares(own));
             }

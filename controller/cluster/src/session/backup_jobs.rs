@@ -79,6 +79,6 @@ async fn fill_plan(conn: &mut SqliteConnection, job: &backup::Job) -> sqlx::Resu
         job: job.id.to_string(),
         nodes: names.into_iter().filter_map(node).collect(),
         is_view: volume.view_ends.is_some(),
-        accepts_damage: volume.fill.is_some_and(|fill| fill.damage.is_some()),
+        accepts_damage: volume.fill.is_some_and(|fill| fill.gives_up),
     }))
 }

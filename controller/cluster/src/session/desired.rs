@@ -382,7 +382,10 @@ fn terms(volume: &Volume) -> Option<proto::Terms> {
     let tenant = volume.spec.tenant.clone().unwrap_or_default();
     // Only the nodes of such a volume are told when its in-sync set changes.
     if !volume.is_capped() {
-        return (!tenant.is_empty()).then(|| proto::Terms { tenant, ..Default::default() });
+        return (!tenant.is_empty()).then(|| proto::Terms {
+            tenant,
+            ..Default::default()
+        });
     }
     let copies = volume.row.in_sync().count();
     Some(proto::Terms {

@@ -138,7 +138,11 @@ async fn volumes_in_progress(session: &Session, work: &[String]) -> Vec<Summary>
 /// Of one tenant, unless its name is empty.
 fn read_busiest(tenant: &str) -> Call<IoReport> {
     let rows = ROWS.try_into().unwrap_or(1);
-    if tenant.is_empty() { reads::io(None, rows) } else { reads::io_of_tenant(tenant, rows) }
+    if tenant.is_empty() {
+        reads::io(None, rows)
+    } else {
+        reads::io_of_tenant(tenant, rows)
+    }
 }
 
 async fn within_limit<T>(part: impl Future<Output = api::Result<T>>) -> api::Result<T> {

@@ -143,7 +143,9 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
             job.state = BackupJobState::Running;
         } else if job.in_place {
             job.reason = Some("waiting for the snapshot, the resize or the engine of the volume".to_owned());
-        } else if job.target.is_none() && has_waited {
+        } else if job.target.is_some() && has_waited {
+            job.reason = Some("waiting for the nodes of the replicas that lack data".to_owned());
+        } else if has_waited {
             let earlier = || "waiting for other jobs of its volume or its schedule".to_owned();
             job.reason = Some(observed.job_waits.get(&row.id).map_or_else(earlier, Clone::clone));
         }

@@ -42,7 +42,7 @@ pub(super) fn status(row: &Volume, observed: &Observations) -> Option<Fill> {
         done_bytes: slowest.map_or(0, |status| status.done_bytes),
         total_bytes: slowest.map_or(0, |status| status.total_bytes),
         pace: pace(&reports).filter(|_| row.view_ends.is_none()),
-        reason: errors.next().or(fill.damage.as_ref()).cloned().or_else(offline),
+        reason: errors.next().cloned().or_else(offline),
     })
 }
 
@@ -78,7 +78,7 @@ pub(super) fn health(row: &Volume, observed: &Observations) -> Option<Check> {
             &remedy,
         ));
     }
-    let fill = status(row, observed).filter(|_| row.phase == VolumePhase::Available)?;
+    let fill = status(row, observed).filter(|_| row.phase == VolumePhase::Available && !row.is_hidden())?;
     let is_waiting = observed
         .backup_job(row.fill.as_ref()?.job)
         .any(|(_, status)| !status.error.is_empty() && !status.awaits_turn);
@@ -88,13 +88,19 @@ pub(super) fn health(row: &Volume, observed: &Observations) -> Option<Check> {
                 "volume {name} cannot get all its data from {}: {reason}",
                 fill.source
             );
-            let remedy = "fix that cause, and the volume goes on filling; requests for missing data wait or fail meanwhile";
+            let mut remedy = "fix that cause, and the volume goes on filling; requests for missing data wait or fail meanwhile".to_owned();
+            if row.fill.as_ref()?.damage.is_some() {
+                remedy = format!(
+                    "{remedy}; to give up the damaged data: storctl backup cancel {}",
+                    fill.job
+                );
+            }
             Some(check(
                 "VOLUME_FILL_BLOCKED",
                 Severity::Warning,
                 message,
                 object,
-                remedy,
+                &remedy,
             ))
         }
         _ if row.view_ends.is_some() => None,

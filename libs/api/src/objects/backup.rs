@@ -255,7 +255,7 @@ pub struct Pace {
     /// The time left at that rate. Absent while nothing arrives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seconds_left: Option<u64>,
-    /// An error has kept a replica from any progress for ten minutes. The job keeps trying.
+    /// A replica lacks only damaged data, or an error has kept it from any progress for ten minutes. The job keeps trying.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stalled: bool,
 }

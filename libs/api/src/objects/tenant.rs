@@ -100,6 +100,9 @@ pub struct Tenant {
 impl Tenant {
     /// The I/O limit on the sum of its volumes.
     pub fn total(&self) -> Limits {
-        Limits { iops: self.total_iops, bytes_per_second: self.total_bytes_per_second }
+        Limits {
+            iops: self.total_iops,
+            bytes_per_second: self.total_bytes_per_second,
+        }
     }
 }

@@ -66,7 +66,11 @@ pub(super) const TENANT: &[Setting] = &[
         .help("Limit on the reads and writes per second of all its volumes together; 0 removes it"),
     setting("total_bandwidth", Rate)
         .at("total_bytes_per_second")
-        .form("--total-bandwidth", "Bandwidth of all volumes per second", "no limit")
+        .form(
+            "--total-bandwidth",
+            "Bandwidth of all volumes per second",
+            "no limit",
+        )
         .help("Limit on the bytes per second of all its volumes together, such as 1Gi; 0 removes it"),
     MAX_IOPS,
     MAX_BANDWIDTH,

@@ -26,7 +26,10 @@ pub(super) struct Lanes<T> {
 
 impl<T> Default for Lanes<T> {
     fn default() -> Self {
-        Self { lanes: Default::default(), last: 0 }
+        Self {
+            lanes: Default::default(),
+            last: 0,
+        }
     }
 }
 
@@ -68,7 +71,11 @@ pub(super) struct Fair<K, B> {
 
 impl<K, B> Default for Fair<K, B> {
     fn default() -> Self {
-        Self { clock: 0, members: BTreeMap::new(), order: BTreeSet::new() }
+        Self {
+            clock: 0,
+            members: BTreeMap::new(),
+            order: BTreeSet::new(),
+        }
     }
 }
 

@@ -75,7 +75,11 @@ impl Bucket {
 
     /// The seconds until the next request may pass.
     fn delay(&self) -> f64 {
-        if self.demand.limit > 0.0 { self.debt / self.rate() - BURST } else { 0.0 }
+        if self.demand.limit > 0.0 {
+            self.debt / self.rate() - BURST
+        } else {
+            0.0
+        }
     }
 }
 
@@ -122,15 +126,24 @@ fn real(number: u64) -> f64 {
 
 impl Terms {
     fn accounts(&self, volume: VolumeId) -> impl Iterator<Item = (Account, Limit)> + use<> {
-        let tenant = self.tenant.clone().map(|name| (Account::Tenant(name), self.total));
-        [(Account::Volume(volume), self.ceiling)].into_iter().chain(tenant).filter(|(_, limit)| *limit != Limit::default())
+        let tenant = self
+            .tenant
+            .clone()
+            .map(|name| (Account::Tenant(name), self.total));
+        [(Account::Volume(volume), self.ceiling)]
+            .into_iter()
+            .chain(tenant)
+            .filter(|(_, limit)| *limit != Limit::default())
     }
 
     /// What a request counts for. Each replica counts its part of a write, so that the sum is what the client has sent.
     //= docs/dev/replication.md#L4
     fn amounts(&self, request: &Request) -> Option<[f64; 2]> {
         let is_resync = request.class == Class::Rebuild && (self.is_resyncing || mutation!(AnyResyncIsFree));
-        let copies = match request.transfer.filter(|_| request.class != Class::Spare && !is_resync)? {
+        let copies = match request
+            .transfer
+            .filter(|_| request.class != Class::Spare && !is_resync)?
+        {
             Transfer::Write if !mutation!(WriteCountsOnEachReplica) => f64::from(self.copies.max(1)),
             Transfer::Read | Transfer::Write => 1.0,
         };
@@ -151,7 +164,12 @@ pub(super) struct Limits<T> {
 
 impl<T> Limits<T> {
     pub(super) fn new() -> Self {
-        Self { terms: BTreeMap::new(), gates: BTreeMap::new(), holding: BTreeSet::new(), released: VecDeque::new() }
+        Self {
+            terms: BTreeMap::new(),
+            gates: BTreeMap::new(),
+            holding: BTreeSet::new(),
+            released: VecDeque::new(),
+        }
     }
 
     pub(super) fn tenant(&self, volume: VolumeId) -> Option<Arc<str>> {
@@ -172,13 +190,24 @@ impl<T> Limits<T> {
             gate.users += 1;
             for (bucket, limit) in gate.buckets.iter_mut().zip(limit.map(real)) {
                 let factor = limit / std::mem::replace(&mut bucket.demand.limit, limit);
-                bucket.share = bucket.share.map(|share| share * factor).filter(|share| share.is_normal());
+                bucket.share = bucket
+                    .share
+                    .map(|share| share * factor)
+                    .filter(|share| share.is_normal());
             }
         }
-        let old = if terms == Terms::default() { self.terms.remove(&volume) } else { self.terms.insert(volume, terms) };
+        let old = if terms == Terms::default() {
+            self.terms.remove(&volume)
+        } else {
+            self.terms.insert(volume, terms)
+        };
         for (account, _) in old.unwrap_or_default().accounts(volume) {
-            self.gates.entry(account.clone()).and_modify(|gate| gate.users -= 1);
-            let unused = self.gates.extract_if(&account..=&account, |_, gate| gate.users == 0);
+            self.gates
+                .entry(account.clone())
+                .and_modify(|gate| gate.users -= 1);
+            let unused = self
+                .gates
+                .extract_if(&account..=&account, |_, gate| gate.users == 0);
             self.released.extend(unused.flat_map(|(_, gate)| gate.waiting));
         }
     }
@@ -186,7 +215,11 @@ impl<T> Limits<T> {
     pub(super) fn set_shares(&mut self, now: Time, shares: &BTreeMap<Account, [f64; 2]>) {
         for (account, gate) in &mut self.gates {
             gate.advance(now);
-            for (bucket, share) in gate.buckets.iter_mut().zip(shares.get(account).copied().unwrap_or_default()) {
+            for (bucket, share) in gate
+                .buckets
+                .iter_mut()
+                .zip(shares.get(account).copied().unwrap_or_default())
+            {
                 bucket.share = Some(share).filter(|share| share.is_normal() && *share > 0.0);
             }
         }
@@ -199,7 +232,10 @@ impl<T> Limits<T> {
         }
         let terms = self.terms.get(&request.volume)?;
         let amounts = terms.amounts(request)?;
-        for (account, _) in terms.accounts(request.volume).filter(|(account, _)| Some(account) > passed) {
+        for (account, _) in terms
+            .accounts(request.volume)
+            .filter(|(account, _)| Some(account) > passed)
+        {
             let gate = self.gates.get_mut(&account)?;
             gate.advance(now);
             if !gate.waiting.is_empty() || gate.delay() > 0.0 {
@@ -229,7 +265,11 @@ impl<T> Limits<T> {
                     break;
                 };
                 let terms = self.terms.get(&waiting.request.volume);
-                gate.charge(terms.and_then(|terms| terms.amounts(&waiting.request)).unwrap_or_default());
+                gate.charge(
+                    terms
+                        .and_then(|terms| terms.amounts(&waiting.request))
+                        .unwrap_or_default(),
+                );
                 match self.pass(now, &waiting.request, Some(&account)) {
                     Some(next) => self.hold(next, waiting),
                     None => self.released.push_back(waiting),
@@ -240,22 +280,30 @@ impl<T> Limits<T> {
 
     pub(super) fn next_release(&self) -> Option<Time> {
         let gates = self.holding.iter().filter_map(|account| self.gates.get(account));
-        gates.map(|gate| gate.advanced + Duration::from_secs_f64(gate.delay().clamp(MIN_DELAY, 1.0))).min()
+        gates
+            .map(|gate| gate.advanced + Duration::from_secs_f64(gate.delay().clamp(MIN_DELAY, 1.0)))
+            .min()
     }
 
     pub(super) fn demands(&mut self, now: Time) -> Vec<(Account, [Demand; 2])> {
         let demand = |(account, gate): (&Account, &mut Gate<T>)| {
             gate.advance(now);
             if now.since(gate.measured) >= PERIOD {
-                let seconds = now.since(std::mem::replace(&mut gate.measured, now)).as_secs_f64();
+                let seconds = now
+                    .since(std::mem::replace(&mut gate.measured, now))
+                    .as_secs_f64();
                 for bucket in &mut gate.buckets {
                     bucket.demand.used = std::mem::take(&mut bucket.passed) / seconds;
                     bucket.demand.is_held = std::mem::take(&mut bucket.held) > seconds / 2.0;
                 }
             }
             let is_recent = gate.used.is_some_and(|at| now < at + MEMORY) || !gate.waiting.is_empty();
-            (is_recent || matches!(account, Account::Tenant(_)))
-                .then(|| (account.clone(), gate.buckets.each_ref().map(|bucket| bucket.demand)))
+            (is_recent || matches!(account, Account::Tenant(_))).then(|| {
+                (
+                    account.clone(),
+                    gate.buckets.each_ref().map(|bucket| bucket.demand),
+                )
+            })
         };
         self.gates.iter_mut().filter_map(demand).collect()
     }
@@ -264,8 +312,17 @@ impl<T> Limits<T> {
 /// Divides a limit among the pools that report a demand for it. Returns their shares, which are 0 if there is no limit.
 //= docs/dev/replication.md#L4
 pub fn divide(demands: &[Demand]) -> Vec<f64> {
-    let (limit, count) = (demands.iter().map(|one| one.limit).fold(0.0, f64::max), real(demands.len() as u64));
-    let wish = |one: &Demand| if one.is_held && !mutation!(SharesIgnoreDemand) { (2.0 * one.used).max(limit / count) } else { one.used };
+    let (limit, count) = (
+        demands.iter().map(|one| one.limit).fold(0.0, f64::max),
+        real(demands.len() as u64),
+    );
+    let wish = |one: &Demand| {
+        if one.is_held && !mutation!(SharesIgnoreDemand) {
+            (2.0 * one.used).max(limit / count)
+        } else {
+            one.used
+        }
+    };
     let mut wishes: Vec<f64> = demands.iter().map(wish).collect();
     wishes.sort_by(f64::total_cmp);
     // The small wishes are granted, and the others get equal parts of the rest.
@@ -277,7 +334,11 @@ pub fn divide(demands: &[Demand]) -> Vec<f64> {
     // A pool that is not held gets room to grow. It does not use that, so the sum may exceed the limit.
     let share = |one: &Demand| {
         let granted = wish(one).min(most) + rest / count;
-        if one.is_held { granted } else { 1.05 * granted + limit / (50.0 * count) }
+        if one.is_held {
+            granted
+        } else {
+            1.05 * granted + limit / (50.0 * count)
+        }
     };
     demands.iter().map(share).collect()
 }

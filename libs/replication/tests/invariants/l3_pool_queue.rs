@@ -70,7 +70,10 @@ impl Disk {
             longest: Vec::new(),
         };
         for (index, job) in jobs.iter().enumerate() {
-            let terms = Terms { tenant: job.tenant.map(Into::into), ..Terms::default() };
+            let terms = Terms {
+                tenant: job.tenant.map(Into::into),
+                ..Terms::default()
+            };
             disk.queue.set_terms(disk.now, volume(index), terms);
             (0..job.depth).for_each(|_| disk.submit(index));
         }
@@ -150,11 +153,17 @@ fn busy_volumes_share_a_hard_disk_evenly_whatever_their_depths() {
 
 #[test]
 fn tenant_with_one_volume_gets_as_much_as_one_with_twenty() {
-    let of = |tenant| Job { tenant: Some(tenant), ..client(16) };
+    let of = |tenant| Job {
+        tenant: Some(tenant),
+        ..client(16)
+    };
     let mut jobs = vec![of("many"); 20];
     jobs.push(of("one"));
     let completed = Disk::hard_disk(&jobs).completed;
-    assert!((1480..1520).contains(&completed[20]) && completed[..20].iter().all(|count| (70..80).contains(count)), "{completed:?}");
+    assert!(
+        (1480..1520).contains(&completed[20]) && completed[..20].iter().all(|count| (70..80).contains(count)),
+        "{completed:?}"
+    );
 }
 
 #[test]

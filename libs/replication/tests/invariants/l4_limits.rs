@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stor_replication::ids::VolumeId;
-use stor_replication::pool_queue::{Account, Class, Demand, Lane, PoolQueue, Request, Terms, Transfer, divide};
+use stor_replication::pool_queue::{
+    Account, Class, Demand, Lane, PoolQueue, Request, Terms, Transfer, divide,
+};
 use stor_replication::time::Time;
 use uuid::Uuid;
 
@@ -23,15 +25,30 @@ struct Job {
 }
 
 fn reader(volume: u128, pool: usize) -> Job {
-    Job { volume, pools: vec![pool], depth: 8, transfer: Transfer::Read, class: Class::Client }
+    Job {
+        volume,
+        pools: vec![pool],
+        depth: 8,
+        transfer: Transfer::Read,
+        class: Class::Client,
+    }
 }
 
 fn writer(volume: u128) -> Job {
-    Job { pools: vec![0, 1, 2], transfer: Transfer::Write, ..reader(volume, 0) }
+    Job {
+        pools: vec![0, 1, 2],
+        transfer: Transfer::Write,
+        ..reader(volume, 0)
+    }
 }
 
 fn total(total: [u64; 2]) -> Terms {
-    Terms { tenant: Some("a".into()), total, copies: 3, ..Terms::default() }
+    Terms {
+        tenant: Some("a".into()),
+        total,
+        copies: 3,
+        ..Terms::default()
+    }
 }
 
 /// Pools with disks that take no time. The leader's shares arrive a second after the reports.
@@ -49,9 +66,17 @@ impl Site {
     fn new(terms: &Terms) -> Self {
         let mut pools: Vec<_> = (0..3).map(|_| PoolQueue::new(Time::default())).collect();
         for pool in &mut pools {
-            (0..20).for_each(|id| pool.set_terms(Time::default(), VolumeId(Uuid::from_u128(id)), terms.clone()));
+            (0..20)
+                .for_each(|id| pool.set_terms(Time::default(), VolumeId(Uuid::from_u128(id)), terms.clone()));
         }
-        Self { pools, now: Time::default(), shares: vec![BTreeMap::new(); 3], has_leader: true, requests: BTreeMap::new(), next: 0 }
+        Self {
+            pools,
+            now: Time::default(),
+            shares: vec![BTreeMap::new(); 3],
+            has_leader: true,
+            requests: BTreeMap::new(),
+            next: 0,
+        }
     }
 
     fn lead(&mut self) {
@@ -63,7 +88,8 @@ impl Site {
             }
         }
         for (account, pools) in accounts {
-            let [requests, bytes] = [0, 1].map(|part| divide(&Vec::from_iter(pools.iter().map(|(_, one)| one[part]))));
+            let [requests, bytes] =
+                [0, 1].map(|part| divide(&Vec::from_iter(pools.iter().map(|(_, one)| one[part]))));
             for (at, (index, _)) in pools.iter().enumerate() {
                 self.shares[*index].insert(account.clone(), [requests[at], bytes[at]]);
             }
@@ -125,7 +151,11 @@ impl Site {
 #[test]
 fn tenant_gets_its_total_on_one_volume_and_on_twenty_as_its_load_moves() {
     let spread = |count: u128| (0..count).map(|id| reader(id, usize::try_from(id % 3).unwrap()));
-    for terms in [total([LIMIT, 0]), total([0, LIMIT * 4096]), total([LIMIT, 10 * LIMIT * 4096])] {
+    for terms in [
+        total([LIMIT, 0]),
+        total([0, LIMIT * 4096]),
+        total([LIMIT, 10 * LIMIT * 4096]),
+    ] {
         let mut site = Site::new(&terms);
         site.check_rate(&[reader(0, 0)]);
         site.check_rate(&[reader(0, 2)]);
@@ -138,7 +168,10 @@ fn tenant_gets_its_total_on_one_volume_and_on_twenty_as_its_load_moves() {
 
 #[test]
 fn ceiling_binds_an_engine_that_reads_from_all_replicas() {
-    let terms = Terms { ceiling: [LIMIT, 0], ..total([0, 0]) };
+    let terms = Terms {
+        ceiling: [LIMIT, 0],
+        ..total([0, 0])
+    };
     Site::new(&terms).check_rate(&[reader(0, 0), reader(0, 1), reader(0, 2)]);
     Site::new(&terms).check_rate(&[writer(0)]);
 }
@@ -153,9 +186,15 @@ fn shares_stay_without_a_leader() {
 
 #[test]
 fn only_a_real_resync_is_free() {
-    let jobs = [Job { class: Class::Rebuild, ..reader(0, 0) }];
+    let jobs = [Job {
+        class: Class::Rebuild,
+        ..reader(0, 0)
+    }];
     Site::new(&total([LIMIT, 0])).check_rate(&jobs);
-    let resyncing = Terms { is_resyncing: true, ..total([LIMIT, 0]) };
+    let resyncing = Terms {
+        is_resyncing: true,
+        ..total([LIMIT, 0])
+    };
     assert!(Site::new(&resyncing).run(&jobs, 1) > 5 * LIMIT);
 }
 
@@ -164,7 +203,10 @@ fn pool_that_only_holds_requests_is_neither_hung_nor_saturated_and_lets_them_go_
     let (mut site, jobs) = (Site::new(&total([0, 100])), [reader(0, 0)]);
     assert_eq!(site.run(&jobs, 20), 1);
     let pool = &mut site.pools[0];
-    assert_eq!((pool.last_progress(site.now), pool.load(site.now).saturated_for), (site.now, Duration::ZERO));
+    assert_eq!(
+        (pool.last_progress(site.now), pool.load(site.now).saturated_for),
+        (site.now, Duration::ZERO)
+    );
     assert!(pool.next_release().is_some());
     (0..20).for_each(|id| pool.set_terms(site.now, VolumeId(Uuid::from_u128(id)), Terms::default()));
     assert!(site.run(&jobs, 1) > 1000 && site.pools[0].demands(site.now).is_empty());

@@ -245,7 +245,8 @@ impl Loop<'_> {
             lane: Lane::Data,
             bytes: range.len.min(digest::MAX_READ),
             is_timed: false,
-            is_client_write: false, transfer: None,
+            is_client_write: false,
+            transfer: None,
         };
         let queue = served.spec.store.queue().clone();
         self.spawn_task(

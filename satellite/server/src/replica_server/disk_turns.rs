@@ -139,7 +139,11 @@ impl DiskTurns {
     /// The time by which [`Loop::exchange_turns`] must run again.
     pub(super) fn deadline(&self) -> Option<Time> {
         let has_finished = self.pools.iter().any(|pool| !pool.finished.is_empty());
-        let releases = self.pools.iter().filter(|pool| pool.waiting > 0).filter_map(|pool| pool.next_release);
+        let releases = self
+            .pools
+            .iter()
+            .filter(|pool| pool.waiting > 0)
+            .filter_map(|pool| pool.next_release);
         (has_finished || self.has_waiting()).then(|| releases.fold(now() + STALL_INTERVAL, Time::min))
     }
 }
@@ -214,7 +218,9 @@ impl Loop<'_> {
                     }
                 }
             });
-            pool.next_release = (pool.waiting > 0).then(|| pool.queue.with(|queue, _| queue.next_release())).flatten();
+            pool.next_release = (pool.waiting > 0)
+                .then(|| pool.queue.with(|queue, _| queue.next_release()))
+                .flatten();
         }
         if self.turns.has_waiting() {
             self.start_granted();

@@ -62,7 +62,8 @@ impl Loop<'_> {
                 lane: Lane::Data,
                 bytes: range.len,
                 is_timed: false,
-                is_client_write: false, transfer: Some(Transfer::Write),
+                is_client_write: false,
+                transfer: Some(Transfer::Write),
             };
             let write = move || file?.write_sharing(&relative, range, &bytes);
             self.spawn_task(

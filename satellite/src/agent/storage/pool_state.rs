@@ -260,7 +260,8 @@ mod tests {
             source: None,
             relative: None,
             awaits_data: false,
-            serves_early: false, terms: stor_replication::pool_queue::Terms::default(),
+            serves_early: false,
+            terms: stor_replication::pool_queue::Terms::default(),
             format: None,
             checksums: None,
             import: None,
@@ -303,7 +304,8 @@ mod tests {
             lane: Lane::Data,
             bytes: 4 << 20,
             is_timed: false,
-            is_client_write: true, transfer: None,
+            is_client_write: true,
+            transfer: None,
         };
         let store = slot.store.insert(ReplicaStore::directory(slot.spec.path.clone()));
         store.queue().with(|queue, now| {

@@ -26,13 +26,21 @@ impl Drop for Group {
 async fn read(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(Passphrase::MAX_BYTES + 2);
     if let Some(pipe) = pipe {
-        drop(pipe.take(Passphrase::MAX_BYTES as u64 + 1).read_to_end(&mut bytes).await);
+        drop(
+            pipe.take(Passphrase::MAX_BYTES as u64 + 1)
+                .read_to_end(&mut bytes)
+                .await,
+        );
     }
     bytes
 }
 
 /// Runs `line` in a shell. An error completes the sentence "the key command …".
-pub(super) async fn run(line: &str, (id, name): (VolumeId, &str), timeout: Duration) -> Result<Passphrase, String> {
+pub(super) async fn run(
+    line: &str,
+    (id, name): (VolumeId, &str),
+    timeout: Duration,
+) -> Result<Passphrase, String> {
     let mut child = Command::new("/bin/sh")
         .args(["-c", line])
         .envs([("STOR_VOLUME", name), ("STOR_VOLUME_ID", &id.to_string())])
@@ -53,7 +61,10 @@ pub(super) async fn run(line: &str, (id, name): (VolumeId, &str), timeout: Durat
     group.0 = None;
     let status = status.map_err(|error| format!("has failed: {error}"))?;
     if !status.success() && key.len() <= Passphrase::MAX_BYTES {
-        let errors = String::from_utf8_lossy(&errors).split_whitespace().collect::<Vec<_>>().join(" ");
+        let errors = String::from_utf8_lossy(&errors)
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         return Err(format!("has failed ({status}): {errors:.MAX_MESSAGE$}"));
     }
     Passphrase::new(&key).map_err(|error| format!("has printed no key: {error}"))

@@ -85,7 +85,12 @@ impl Keys {
                 .await
                 .is_ok()
             {
-                tokio::time::sleep(keys.command.as_ref().map_or(RESCAN_INTERVAL, |_| COMMAND_INTERVAL)).await;
+                tokio::time::sleep(
+                    keys.command
+                        .as_ref()
+                        .map_or(RESCAN_INTERVAL, |_| COMMAND_INTERVAL),
+                )
+                .await;
             }
         });
         Search {
@@ -107,7 +112,12 @@ impl Keys {
     }
 
     /// Tries the key directory, and then the command.
-    async fn find(&self, volume: (VolumeId, &str), wrapped_key: &str, wrong: &mut BTreeSet<FileVersion>) -> SearchResult {
+    async fn find(
+        &self,
+        volume: (VolumeId, &str),
+        wrapped_key: &str,
+        wrong: &mut BTreeSet<FileVersion>,
+    ) -> SearchResult {
         let found = self.scan(volume.1, wrapped_key, wrong).await;
         let Some(line) = self.command.as_ref().filter(|_| found.is_err()) else {
             return found;
@@ -120,7 +130,9 @@ impl Keys {
             },
             Err(problem) => problem,
         };
-        Err(format!("the volume is encrypted, and the key command {problem}; check the setting key_command of this node, and its key service"))
+        Err(format!(
+            "the volume is encrypted, and the key command {problem}; check the setting key_command of this node, and its key service"
+        ))
     }
 
     /// Tries the files of the key directory that are not known to be `wrong`.

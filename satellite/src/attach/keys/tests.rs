@@ -81,7 +81,12 @@ async fn key_command_gives_the_key_or_a_cause_and_one_that_hangs_blocks_no_other
     let find = async |name| keys.find((VOLUME, name), WRAPPED, &mut BTreeSet::new()).await;
     find("good").await.unwrap();
     assert!(hung.results.try_recv().is_err());
-    for (name, cause) in [("wrong", "wrong key"), ("empty", "empty"), ("endless", "no key"), ("other", "2): no such secret")] {
+    for (name, cause) in [
+        ("wrong", "wrong key"),
+        ("empty", "empty"),
+        ("endless", "no key"),
+        ("other", "2): no such secret"),
+    ] {
         let message = find(name).await.unwrap_err();
         assert!(message.contains(cause) && !message.contains("horse"), "{message}");
     }

@@ -35,7 +35,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a source is opened again that could not be.
 const REOPEN_DELAY: Duration = Duration::from_secs(2);
 /// The interval at which the blocks that the source lacks are tried again.
-const RETRY_LOST_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_LOST_INTERVAL: Duration = Duration::from_secs(15);
 /// The time that a stopped job gives its replica to close, and then the remote to remove the hold.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of fetches for waiting requests that run at a time.
@@ -106,6 +106,7 @@ impl Filler {
 
     pub(super) fn set_plan(&self, plan: Plan) {
         if *self.plan.borrow() != plan {
+            self.update(|state| state.unobtainable.clear_range(0..state.unobtainable.len()));
             self.expect_peers(&plan);
             self.plan.send_replace(plan);
         }
@@ -234,7 +235,7 @@ impl Filler {
             self.update(|state| {
                 let has_advanced =
                     state.missing.as_ref().map(Bitmap::count) != missing.as_ref().map(Bitmap::count);
-                state.missing = missing;
+                state.set_missing(missing);
                 state.log.trim(now);
                 if has_advanced
                     || state.source_error.is_none()
@@ -274,7 +275,7 @@ impl Filler {
         if !plan.is_new || plan.serves_early && state.has_opened {
             return Ok(());
         }
-        if let Some((offset, findings)) = state.damage_at.zip(state.findings.clone()) {
+        if let Some((offset, findings)) = state.damage_at().zip(state.findings.clone()) {
             let error = JobError::local(self.origin.describe_damage(offset));
             return Err(JobError {
                 is_local: false,
@@ -352,7 +353,7 @@ impl Filler {
 
     /// Finds what the first damage means for other backups. The leader learns of both together.
     async fn examine_damage(&self) -> ! {
-        self.until(|state| state.damage_at).await;
+        self.until(|state| state.damage_at()).await;
         let settings = self.plan.borrow().settings.clone();
         let findings = timeout(EXPLAIN_AFTER, self.origin.findings(&settings, &self.progress)).await;
         self.update(|state| state.findings = Some(findings.ok().and_then(Result::ok).unwrap_or_default()));
@@ -435,7 +436,7 @@ impl Filler {
                     state.unobtainable.set_range(blocks.clone());
                 }
                 if piece.content == Content::Damaged {
-                    state.damage_at = Some(state.damage_at.unwrap_or(u64::MAX).min(piece.range.offset));
+                    state.damaged.set_range(blocks.clone());
                 }
                 state.storing.set_range(blocks.clone());
                 true
@@ -443,7 +444,7 @@ impl Filler {
             let Some(this) = self.this.upgrade().filter(|_| self.update(is_needed)) else {
                 continue;
             };
-            // Until the catalogue knows, a crash here would let the job succeed with data missing.
+            // The backup may be repaired, so only a user gives up its data.
             if is_lost && !accepts_damage {
                 piece.content = Content::Unobtainable;
             }
@@ -483,10 +484,10 @@ impl Filler {
             .as_ref()
             .filter(|_| idle >= 2 * WATCH_INTERVALS.0);
         let lost = state
-            .damage_at
+            .damage_at()
             .or_else(|| Some(state.unobtainable.next_set(0)? * BLOCK));
         let error = (state
-            .damage_at
+            .damage_at()
             .filter(|_| summary.found_damage)
             .map(|at| self.origin.describe_damage(at)))
         .or_else(|| state.store_error.clone())
@@ -504,7 +505,8 @@ impl Filler {
             done_bytes: state.done.bytes(),
             total_bytes: self.origin.data_bytes(),
             bytes_per_second: state.done.per_second(),
-            is_stalled: idle >= STALL_TIMEOUT,
+            is_stalled: idle >= STALL_TIMEOUT
+                || summary.found_damage && state.lacks_only_damage() && !self.plan.borrow().accepts_damage,
             summary: serde_json::to_vec(&summary).unwrap_or_default(),
             ..BackupJobStatus::default()
         }
@@ -528,6 +530,7 @@ fn stored(state: &mut State, blocks: Range<u64>, result: Option<Result<(), DiskE
         .as_mut()
         .filter(|_| result == Some(Ok(())) && !is_lost)
     {
+        state.damaged.clear_range(blocks.clone());
         missing.clear_range(blocks);
     }
 }

@@ -141,7 +141,7 @@ impl Origin {
                 let backup = &record.description.backup;
                 format!(
                     "backup {backup} is damaged: data is missing or corrupt, the first at volume offset {offset}; use another \
-                     backup, or repair this one: back up the volume under a new name"
+                     backup, or repair this one: put its objects back, or back up its volume under a new name"
                 )
             }
             Self::Export(import, _) => format!(

@@ -27,8 +27,8 @@ pub(super) struct State {
     pub(super) storing: Bitmap,
     /// The blocks that the source lacks. The sweep passes them, until they are tried again.
     pub(super) unobtainable: Bitmap,
-    /// The lowest offset of such a block.
-    pub(super) damage_at: Option<u64>,
+    /// The missing blocks that were damaged in a backup when they were last tried.
+    pub(super) damaged: Bitmap,
     pub(super) findings: Option<Findings>,
     pub(super) log: Log,
     /// The block at which the sweep continues.
@@ -97,7 +97,7 @@ impl State {
             downloading: Bitmap::new(blocks),
             storing: Bitmap::new(blocks),
             unobtainable: Bitmap::new(blocks),
-            damage_at: None,
+            damaged: Bitmap::new(blocks),
             findings: None,
             log: Log::default(),
             cursor: 0,
@@ -113,6 +113,28 @@ impl State {
                 advanced_at: Instant::now(),
             },
         }
+    }
+
+    pub(super) fn set_missing(&mut self, missing: Option<Bitmap>) {
+        if let Some(missing) = missing.as_ref().filter(|_| !self.damaged.is_clear()) {
+            let mut intact = self.damaged.inverted();
+            intact.or(&missing.inverted());
+            self.damaged = intact.inverted();
+        }
+        self.missing = missing;
+    }
+
+    pub(super) fn damage_at(&self) -> Option<u64> {
+        Some(self.damaged.next_set(0)? * BLOCK)
+    }
+
+    /// Whether the replica has all that the backup still has.
+    pub(super) fn lacks_only_damage(&self) -> bool {
+        !self.damaged.is_clear()
+            && self
+                .missing
+                .as_ref()
+                .is_some_and(|missing| missing.count() <= self.damaged.count())
     }
 
     /// Whether the replica lacks a block that is not on its way to it.

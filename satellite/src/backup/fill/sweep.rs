@@ -85,9 +85,7 @@ impl Filler {
                 STEP_TIMES.0
             };
             // Holes say nothing about the link.
-            let has_data = pieces
-                .iter()
-                .any(|piece| matches!(piece.content, Content::Data(_)));
+            let has_data = pieces.iter().any(|piece| piece.content != Content::Hole);
             if started.elapsed() > target {
                 size = (size / 2).max(MIN_STEP);
             } else if started.elapsed() < target / 2 && has_data && blocks.len() == size {

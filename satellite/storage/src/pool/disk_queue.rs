@@ -96,7 +96,8 @@ impl Background {
             lane: Lane::Data,
             bytes: bytes as u64,
             is_timed: true,
-            is_client_write: false, transfer: None,
+            is_client_write: false,
+            transfer: None,
         };
         self.queue.run(request, transfer)
     }

@@ -1,7 +1,7 @@
 //! Volumes that serve while their first replicas fill from a backup or an NBD export.
 //!
 //! Such a volume may hold writes that exist nowhere else, so its job ends only when no replica needs the source any more, or
-//! with the volume. Damage in the source is recorded, and makes the job fail at that end.
+//! with the volume. Damaged data stays missing until the source is repaired, or a user gives it up and so makes the job fail.
 
 use std::collections::BTreeSet;
 
@@ -35,8 +35,10 @@ pub struct Fill {
     pub source: String,
     /// The replicas that were not reported as full. Some may have been removed since.
     pub replicas: BTreeSet<ReplicaId>,
-    /// What is wrong with the source.
+    /// What was found wrong with the source.
     pub damage: Option<String>,
+    /// The replicas store the damaged data as lost.
+    pub gives_up: bool,
     /// What the nodes of the other replicas have downloaded.
     pub downloaded_bytes: u64,
 }
@@ -157,6 +159,7 @@ impl Apply<'_> {
             source,
             replicas,
             damage: None,
+            gives_up: false,
             downloaded_bytes: 0,
         };
         self.store_fill(VolumeId(task.filled_volume().unwrap_or_default()), Some(&fill))
@@ -194,7 +197,10 @@ impl Apply<'_> {
                 "volume {} has all other data, and reads of the lost data fail",
                 volume.name
             );
-            let error = fill.damage.map(|damage| format!("{damage}; {kept}"));
+            let error = fill
+                .damage
+                .filter(|_| fill.gives_up)
+                .map(|damage| format!("{damage}; {kept}"));
             let result = JobResult {
                 error,
                 downloaded_bytes: Some(fill.downloaded_bytes),
@@ -235,8 +241,7 @@ impl Apply<'_> {
         Ok(volume::volume(self.conn, VolumeId(id)).await?)
     }
 
-    /// Lets the replicas store the lost blocks as damaged, for which they need checksums.
-    pub(super) async fn accept_damage(
+    pub(super) async fn record_damage(
         &mut self,
         volume: &Volume,
         mut fill: Fill,
@@ -244,14 +249,37 @@ impl Apply<'_> {
     ) -> ApplyResult<()> {
         fill.damage = Some(reason.to_owned());
         self.store_fill(volume.row.volume, Some(&fill)).await?;
-        let mut message = format!("Volume {} will lack data, because {reason}.", volume.name);
+        let message = format!("Volume {} lacks data, because {reason}.", volume.name);
+        self.event(Severity::Error, "backup-job-failed", &volume.object(), &message)
+            .await
+    }
+
+    /// Cancels the job of a volume that may hold new data. That can only give up what its source has lost.
+    pub(super) async fn give_up_damage(&mut self, volume: &Volume, mut fill: Fill) -> ApplyResult {
+        let name = &volume.name;
+        if fill.damage.is_none() {
+            let delete = if volume.is_hidden() {
+                String::new()
+            } else {
+                format!("storctl volume delete {name}, and then ")
+            };
+            let state = format!(
+                "has been attached and may hold new data, so its job ends only with it: {delete}storctl volume purge {name}"
+            );
+            return Err(volume.object().wrong_state(state));
+        }
+        if std::mem::replace(&mut fill.gives_up, true) {
+            return Ok(Outcome::Unchanged);
+        }
+        self.store_fill(volume.row.volume, Some(&fill)).await?;
+        let mut message = format!("Volume {name} gives up the data that its backup has lost.");
         if !volume.has_checksums() {
             self.store_checksums(volume.row.volume, Some(ChecksumPhase::Converting))
                 .await?;
             message.push_str(" Its checksums were turned on, so that reads of that data fail.");
         }
         self.touch_replica_nodes(volume).await?;
-        self.event(Severity::Error, "backup-job-failed", &volume.object(), &message)
-            .await
+        self.warn("backup-job-failed", &volume.object(), &message).await?;
+        Ok(Outcome::Changed)
     }
 }

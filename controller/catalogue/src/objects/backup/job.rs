@@ -88,7 +88,7 @@ impl Apply<'_> {
             .and_then(|volume| Some((volume, volume.fill.as_deref()?)))
         {
             Some((volume, fill)) if end.found_damage && fill.damage.is_none() => {
-                self.accept_damage(
+                self.record_damage(
                     volume,
                     fill.clone(),
                     end.result.error.as_deref().unwrap_or_default(),
@@ -187,14 +187,10 @@ impl Apply<'_> {
         if let Some(volume) = self
             .filled_by(&job)
             .await?
-            .filter(|one| one.fill.is_some() && !one.only_shows_its_source())
+            .filter(|one| !one.only_shows_its_source())
+            && let Some(fill) = volume.fill.as_deref()
         {
-            let state = format!(
-                "has been attached and may hold new data, so its job ends only with it: storctl volume {} {}",
-                if volume.is_hidden() { "purge" } else { "delete" },
-                volume.name
-            );
-            return Err(volume.object().wrong_state(state));
+            return self.give_up_damage(&volume, fill.clone()).await;
         }
         self.conclude(&job, &JobResult::failed("the job was cancelled"))
             .await?;
@@ -257,10 +253,16 @@ impl Apply<'_> {
         let Some(job) = backup::restore_of(self.conn, volume).await? else {
             return Ok(());
         };
-        let fills = self
-            .filled_by(&job)
-            .await?
-            .is_some_and(|volume| volume.fill.is_some());
+        let filled = self.filled_by(&job).await?;
+        let fills = filled.as_ref().is_some_and(|volume| volume.fill.is_some());
+        // Deleting a view is its normal end.
+        if !is_available
+            && job.result.is_none()
+            && filled.is_some_and(|one| one.view_ends.is_some() && !one.is_unused())
+        {
+            self.store_fill(volume, None).await?;
+            return self.store_job_end(&job, &JobResult::default()).await;
+        }
         if fills && !is_available {
             self.store_fill(volume, None).await?;
         }

@@ -39,6 +39,7 @@ statements! {
     /// The parameters are the cursor, a class, a JSON object of required properties, the limit, a volume name, and
     /// the key and value of the property that adds a volume. Two of class, properties and volume name are NULL.
     SCHEDULE_VOLUMES = "SELECT v.name FROM volumes v WHERE v.name > ?1 AND v.retired = 0 AND v.view_ends IS NULL \
+        AND (v.fill IS NULL OR v.epoch > 0) \
         AND (v.phase = 'available' OR v.phase = 'creating' AND v.former IS NOT NULL) \
         AND (v.class = ?2 AND COALESCE(v.properties ->> '$.\"stor/copy-of\"', v.name) = v.name \
         OR ?3 IS NOT NULL AND NOT EXISTS (SELECT 1 FROM json_each(?3) w WHERE NOT EXISTS (\

@@ -163,7 +163,7 @@ impl Volume {
         );
         let outlasts_view = matches!(
             intent,
-            Intent::Export | Intent::Protect | Intent::Resize | Intent::ChangeReplicas
+            Intent::Export | Intent::Protect | Intent::Resize | Intent::Scrub
         );
         if self.view_ends.is_some() && (needs_all_data || outlasts_view) {
             return Some(

@@ -45,7 +45,7 @@ statements! {
     VOLUME_IDS_SCRUB_DUE = "SELECT id FROM (SELECT v.id, v.name, v.checksums, COALESCE(c.scrub_days, ?2) AS days, \
         MAX(julianday(v.created), COALESCE(julianday(s.begun), 0)) AS last FROM volumes v \
         LEFT JOIN classes c ON c.name = v.class LEFT JOIN scrubs s ON s.volume = v.id \
-        WHERE s.phase IS NOT 'running' AND v.expendable = 0) d \
+        WHERE s.phase IS NOT 'running' AND v.expendable = 0 AND v.fill IS NULL AND v.view_ends IS NULL) d \
         WHERE days > 0 AND last + days <= julianday(?1) + 0.001 AND (SELECT (COUNT(*) > 1 OR d.checksums IS 'on') \
         AND NOT MAX(in_sync = 0 OR node IN (SELECT value FROM json_each(?3))) FROM replicas WHERE volume = d.id) \
         ORDER BY last, name";

@@ -20,7 +20,9 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -
         Action::SetTenantCeiling(args) => {
             stall(&format!("Each volume of tenant {}", args.name), args.ceiling)
         }
-        Action::CreateTenant(spec) | Action::ChangeTenant(ChangeTenant { spec, .. }) => stall(&format!("Tenant {}", spec.name), spec.total),
+        Action::CreateTenant(spec) | Action::ChangeTenant(ChangeTenant { spec, .. }) => {
+            stall(&format!("Tenant {}", spec.name), spec.total)
+        }
         Action::Attach(attach) if attach.force => fencing(view, attach.volume, None).await?,
         Action::Detach(args) if args.force => fencing(view, args.volume, None).await?,
         Action::ChangeSecondary(args) if args.change == (SecondaryChange::Detach { force: true }) => {

@@ -147,9 +147,10 @@ fn outage(
         );
     }
     let replicas = status::replicas(volume, observed);
-    // Nobody can use a volume in the trash.
+    // Nobody can use a volume in the trash, and a view can be opened again.
     if volume.phase != VolumePhase::Available
         || volume.is_hidden()
+        || volume.view_ends.is_some() && row.owner.is_none()
         || !replicas
             .iter()
             .any(|one| one.in_sync && stopped.contains(&one.node.as_str()))

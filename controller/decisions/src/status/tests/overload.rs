@@ -12,6 +12,7 @@ fn checks(s1: Option<u32>, s2: Option<u32>) -> Vec<(String, String)> {
         latency_us: 250_000,
         saturated_seconds,
         busiest_volume_ids: vec![id().to_string()],
+        demands: Vec::new(),
     };
     let mut cluster = Cluster::new();
     (cluster.s1.pools[0].load, cluster.s2.pools[0].load) = (s1.map(load), s2.map(load));

@@ -88,7 +88,11 @@ pub(super) async fn create(Mutation(ctx, options): Mutation, Body(spec): Body<Te
         max_bytes: spec.quota_bytes,
         max_volumes: spec.quota_volumes,
         max_snapshots: spec.quota_snapshots,
-        total: Limits { iops: spec.total_iops, bytes_per_second: spec.total_bytes_per_second }.into(),
+        total: Limits {
+            iops: spec.total_iops,
+            bytes_per_second: spec.total_bytes_per_second,
+        }
+        .into(),
     };
     let step = format!("create tenant {}", spec.name);
     let outcome = change(&ctx, options, Action::CreateTenant(tenant_spec), step).await?;
@@ -113,7 +117,11 @@ pub(super) async fn set(
         max_bytes: limit(update.quota_bytes, current.spec.max_bytes),
         max_volumes: limit(update.quota_volumes, current.spec.max_volumes),
         max_snapshots: limit(update.quota_snapshots, current.spec.max_snapshots),
-        total: Limits { iops: update.total_iops.or(current.spec.total.requests), bytes_per_second: update.total_bytes_per_second.or(current.spec.total.bytes) }.into(),
+        total: Limits {
+            iops: update.total_iops.or(current.spec.total.requests),
+            bytes_per_second: update.total_bytes_per_second.or(current.spec.total.bytes),
+        }
+        .into(),
     };
     // Omitted fields keep the values that were just read, so the change requires that revision.
     let expect = expect.or(Some(current.revision));

@@ -32,7 +32,10 @@ pub(super) async fn get(
     Params(query): Params<IoParams>,
 ) -> HandlerResult {
     let limit = usize::try_from(query.limit.unwrap_or(DEFAULT_LIMIT)).unwrap_or(usize::MAX);
-    Ok(Json(io::report(&ctx, (query.volume.as_deref(), query.tenant.as_deref()), limit).await?).into_response())
+    Ok(
+        Json(io::report(&ctx, (query.volume.as_deref(), query.tenant.as_deref()), limit).await?)
+            .into_response(),
+    )
 }
 
 pub(super) async fn history(Plain(ctx): Plain) -> HandlerResult {
