@@ -394,8 +394,8 @@ pub(super) const ACTIONS: &[Action] = &[
         id: "backup-cancel",
         label: "Cancel job",
         title: "Cancel the {kind} job of {backup}",
-        description: "The job stops. The new volume of a restore is deleted, unless it has been attached. After a restore in place, \
-                      repeat it or roll the volume back.",
+        description: "The job stops. The new volume of a restore is deleted. If it has been attached, it only gives up damaged \
+                      data. After a restore in place, repeat it or roll the volume back.",
         operation: "backups_cancel",
         command: "backup cancel {job}",
         ..ON_BACKUPS

@@ -37,6 +37,8 @@ pub(super) struct Search<P> {
     part: Option<ByteRange>,
     /// Mask of the replicas that failed to read the current part.
     pub(super) failed: u16,
+    /// One of them only lacks the data of its source, so the part is not lost (F1).
+    pub(super) awaits_source: bool,
     /// The unverified answers for the current part, from the best source first.
     pub(super) answers: Vec<Answer<P>>,
 }
@@ -46,6 +48,7 @@ impl<P> Default for Search<P> {
         Self {
             part: None,
             failed: 0,
+            awaits_source: false,
             answers: Vec::new(),
         }
     }

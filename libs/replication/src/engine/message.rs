@@ -281,6 +281,13 @@ impl<P: Payload> Engine<P> {
                     sent.purpose,
                     Purpose::Compare(_) | Purpose::Survey | Purpose::Confirm
                 ) => {}
+            Status::MediaError
+                if let Purpose::Io(io) = sent.purpose
+                    && sent.kind == Kind::Read
+                    && header.flags & flags::DAMAGED != 0 =>
+            {
+                self.source_failed(now, replica, io, out);
+            }
             // A media error is expected only for reads. For any other request it is handled below as a disk
             // failure.
             Status::MediaError if matches!(sent.kind, Kind::Read | Kind::Extents) => {

@@ -292,7 +292,21 @@ impl<P: Payload> Replica<P> {
                     .iter()
                     .any(|run| overlap(run, blocks))
             {
-                reply(out, request.conn, &request.header, status);
+                let flags = request.header.flags
+                    | if status == Status::MediaError {
+                        flags::DAMAGED
+                    } else {
+                        0
+                    };
+                reply(
+                    out,
+                    request.conn,
+                    &Header {
+                        flags,
+                        ..request.header
+                    },
+                    status,
+                );
             } else {
                 self.fill.waiting.push(request);
             }

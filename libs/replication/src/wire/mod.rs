@@ -256,7 +256,7 @@ pub mod flags {
     /// In the response to a `Read`: another replica should be asked too (K5).
     pub const UNVERIFIED: u16 = 256;
     /// For `Write` and `Zero`: mark the range as damaged. For `Read`: return damaged data too; the response keeps
-    /// the flag only if it does (K8).
+    /// the flag only if it does (K8). With `MediaError` for a client's read: the replica's source lacks the data (F1).
     pub const DAMAGED: u16 = 512;
     /// No client waits for the request (L3). In a progress notice: the request waits for the source (F3).
     pub const BACKGROUND: u16 = 1024;

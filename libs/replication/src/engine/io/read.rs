@@ -92,7 +92,9 @@ impl<P: Payload> Engine<P> {
         sector: ByteRange,
         out: &mut Vec<Command<P>>,
     ) {
-        self.lost.add(sector.offset);
+        if self.ios.get(&io).is_none_or(|state| !state.search.awaits_source) {
+            self.lost.add(sector.offset);
+        }
         self.finish(now, io, Err(IoError::Media), out);
     }
 
@@ -271,6 +273,21 @@ impl<P: Payload> Engine<P> {
         } else {
             self.renew_leases(now, out);
         }
+    }
+
+    /// Asks another replica for data that this one cannot get from its source now. There is nothing to repair.
+    pub(in crate::engine) fn source_failed(
+        &mut self,
+        now: Time,
+        replica: ReplicaId,
+        io: IoId,
+        out: &mut Vec<Command<P>>,
+    ) {
+        if let Some(state) = self.ios.get_mut(&io) {
+            state.search.failed |= self.peers.get(&replica).map_or(0, |peer| peer.bit);
+            state.search.awaits_source = true;
+        }
+        self.issue_read(now, io, out);
     }
 
     /// Handles a read error: retries on another in-sync replica and rewrites the unreadable range from there.
