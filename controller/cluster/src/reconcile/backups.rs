@@ -57,6 +57,8 @@ pub(crate) struct Dispatcher {
     cursor: String,
     /// When a pass last found a long queue.
     long_queue: Option<Instant>,
+    /// From the controller's policy.
+    scrub_rate: u64,
     /// By remote, the backup of the catalogue that this controller is uploading.
     uploads: BTreeMap<String, Upload>,
     waits: JobWaits,
@@ -100,6 +102,7 @@ impl Dispatcher {
             .clone()
             .with_leader_uptime(cluster.time_as_leader());
         let conn = view.rows();
+        self.scrub_rate = cluster.policy.scrub_rate;
         let (mut actions, catalogue_jobs) = self.decide(conn, &observed, Instant::now()).await?;
         cluster.observed.set_job_waits(self.waits.clone());
         for (remote, mut upload) in std::mem::take(&mut self.uploads) {
@@ -152,7 +155,7 @@ impl Dispatcher {
                 continue;
             };
             let Some((reason, is_final)) = fills::obstacle(&job, &volume, observed, NODE_TIMEOUT) else {
-                actions.extend(fills::progress(conn, &job, &volume, observed).await?);
+                actions.extend(fills::progress(conn, &job, &volume, observed, self.scrub_rate).await?);
                 continue;
             };
             let since = self.blocked.get(&job.id).copied().unwrap_or(now);

@@ -24,6 +24,7 @@ pub(super) async fn progress(
     job: &Job,
     volume: &Volume,
     observed: &Observations,
+    scrub_rate: u64,
 ) -> sqlx::Result<Option<Action>> {
     let Some(fill) = &volume.fill else { return Ok(None) };
     let mut reports = observed.backup_job(job.id).map(|(_, status)| status);
@@ -52,6 +53,7 @@ pub(super) async fn progress(
         (!replicas.is_empty()).then_some(Action::ReplicasFilled(ReplicasFilled {
             volume: volume.row.volume,
             replicas,
+            scrub_rate,
         })),
     )
 }

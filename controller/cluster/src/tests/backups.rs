@@ -216,6 +216,7 @@ async fn restore_ends_with_its_last_replica_and_delays_the_deletion_of_its_backu
         assert_eq!(backup::jobs_on(&mut c.conn, node).await.unwrap().len(), 1);
         let replicas = vec![(ReplicaId(replica), 0)];
         c.run(Action::ReplicasFilled(backup::ReplicasFilled {
+            scrub_rate: 1,
             volume: id(1),
             replicas,
         }))

@@ -17,6 +17,7 @@ use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, statements};
 use crate::objects::backup;
 use crate::objects::checksums::ChecksumPhase;
+use crate::objects::scrub::StartScrub;
 use crate::objects::volume::{self, Intent, NewVolume, Volume, VolumePhase};
 use crate::outcome::{Kind, Object, Outcome};
 
@@ -70,6 +71,8 @@ pub struct ReplicasFilled {
     pub volume: VolumeId,
     /// The replicas that are full or gone, each with what its node has downloaded.
     pub replicas: Vec<(ReplicaId, u64)>,
+    /// The rate of the scrub that lists the data that was given up.
+    pub scrub_rate: u64,
 }
 
 impl Volume {
@@ -207,6 +210,10 @@ impl Apply<'_> {
                 ..JobResult::default()
             };
             self.record_job_end(&job, &result).await?;
+            if fill.gives_up && volume.ensure_may(Intent::Scrub).is_ok() {
+                self.start_scrub(&StartScrub::automatic(&volume.name, args.scrub_rate), false)
+                    .await?;
+            }
         }
         Ok(Outcome::Changed)
     }
