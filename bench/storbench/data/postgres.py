@@ -58,11 +58,13 @@ def serving(mount: Path) -> Iterator[None]:
 
 
 def query(mount: Path, statement: str) -> str:
-    return process.run(as_user("psql", "-h", mount, "--no-align", "--tuples-only", "-c", statement), ENV, TIMEOUT)
+    return process.run(
+        as_user("psql", "-h", mount, "--no-align", "--tuples-only", "-c", statement), ENV, TIMEOUT
+    )
 
 
 @contextmanager
-def start(device: fio.Target, scale: int = CLIENTS) -> Iterator[fio.Target]:
+def start(device: fio.Target) -> Iterator[fio.Target]:
     """Returns a target whose option `host` is the directory of the database's socket."""
     path = str(device.options["filename"])
     process.run(["mkfs.ext4", "-q", "-b", "4096", "-E", "nodiscard,lazy_itable_init=0", path])
@@ -71,7 +73,7 @@ def start(device: fio.Target, scale: int = CLIENTS) -> Iterator[fio.Target]:
         mount.chmod(0o700)
         process.run(as_user("initdb", "--no-sync", "--auth=trust", mount / "data"), ENV)
         with serving(mount):
-            initialize = as_user("pgbench", "-h", mount, "--initialize", f"--scale={scale}", "-I", "dtGvp")
+            initialize = as_user("pgbench", "-h", mount, "--initialize", f"--scale={CLIENTS}", "-I", "dtGvp")
             process.run(initialize, ENV, TIMEOUT)
             process.run(["sync", "--file-system", mount])
             yield replace(device, options={"host": mount})

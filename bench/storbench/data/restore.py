@@ -1,9 +1,9 @@
 """How soon a restored volume serves, and what its fill costs, with S3 at 100 Mbit/s and 20 ms.
 
-A restored volume has three replicas. The times run from the start of `backup restore`. A build that cannot
-serve during a restore skips the large backup, and is timed until full with one replica. The part `postgres`
-restores pgbench's tables from a snapshot of the running database, and asks for one account. Needs minio; that
-part also needs root and PostgreSQL.
+The times run from the start of `backup restore`. The part `fill` restores three replicas, and the others one. A
+build that cannot serve during a restore always restores one, and skips the large backup. The part `postgres`
+restores a running database whose rows compress to half, and asks for one row. Needs minio; that part also needs
+root and PostgreSQL.
 """
 
 import argparse
@@ -22,8 +22,8 @@ from .delay_proxy import DelayProxy
 
 LATENCY, BYTES_PER_SECOND = 0.02, 100_000_000 // 8
 SMALL = 256 * MIB
-# The tables and indexes of one unit of pgbench's scale.
-SCALE_BYTES, SCALE_ACCOUNTS = 15 * MIB, 100_000
+# pgbench's own rows are mostly blanks, and would shrink to a thirtieth.
+ROW, ROW_BYTES = "encode(sha512(id::text::bytea), 'hex')", 190
 TIMEOUT = 7200
 
 
@@ -47,7 +47,8 @@ def restore_early(stor: Cluster, name: str) -> None:
 
 
 def remove(stor: Cluster, name: str) -> None:
-    stor.ctl("volume", "detach", name)
+    if stor.volume(name)["attachments"]:
+        stor.ctl("volume", "detach", name)
     stor.ctl("volume", "set", name, "--property", "stor/keep-deleted=0")
     stor.ctl("volume", "delete", name, "--snapshots")
 
@@ -87,10 +88,16 @@ def first_read(args: argparse.Namespace, stor: Cluster, proxy: DelayProxy) -> Fi
 
 
 def database(args: argparse.Namespace, stor: Cluster, proxy: DelayProxy) -> Figures:
-    scale = max(1, args.database // SCALE_BYTES)
+    rows = args.database // ROW_BYTES
     stor.create("db", 2 * args.database + 1024 * MIB, replicas=1)
-    with stor.device("db", "database") as device, postgres.start(device, scale) as running:
-        postgres.query(Path(str(running.options["host"])), "CHECKPOINT")
+    with stor.device("db", "database") as device, postgres.start(device) as running:
+        host = Path(str(running.options["host"]))
+        postgres.query(
+            host, f"CREATE TABLE orders AS SELECT id, {ROW} AS note FROM generate_series(1, {rows}) id"
+        )
+        postgres.query(host, "CREATE INDEX ON orders (id)")
+        postgres.query(host, "VACUUM ANALYZE orders")
+        postgres.query(host, "CHECKPOINT")
         postgres.pgbench(running, 1)
         stor.ctl("backup", "create", "db@b", timeout=TIMEOUT)
     remove(stor, "db")
@@ -102,9 +109,9 @@ def database(args: argparse.Namespace, stor: Cluster, proxy: DelayProxy) -> Figu
             postgres.mounted(device) as mount,
             postgres.serving(mount),
         ):
-            answer = postgres.query(mount, f"SELECT bid FROM pgbench_accounts WHERE aid = {scale * SCALE_ACCOUNTS}")
+            answer = postgres.query(mount, f"SELECT note = {ROW} FROM orders WHERE id = {rows}")
             seconds = time.monotonic() - start
-        if answer.strip() != str(scale):
+        if answer.strip() != "t":
             raise process.Failure(f"the restored database answers {answer!r}")
         remove(stor, "db-restored")
     return {f"PostgreSQL answers, {size_text(args.database)}, s": seconds}

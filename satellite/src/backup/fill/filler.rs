@@ -1,4 +1,4 @@
-//! One fill on this node: it keeps the source open, gets the blocks that requests wait for, and watches the replica.
+//! One fill on this node: it gets the blocks that requests wait for, gives them to the replica, and watches that.
 //!
 //! A job whose volume nobody can use yet fails like any other. Once the replica serves, the job outlasts every error,
 //! because the volume may hold writes that exist nowhere else.
@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use stor_backup::job::{Assignment, Summary};
-use stor_backup::{HOLD_REFRESH_INTERVAL, Progress, Settings};
+use stor_backup::{Progress, Settings};
 use stor_host::lock;
 use stor_proto::satellite::{BackupJobStatus, FillNode};
-use stor_replication::bitmap::{Bitmap, runs};
-use stor_replication::range::{BLOCK, ByteRange};
+use stor_replication::bitmap::Bitmap;
+use stor_replication::range::BLOCK;
 use stor_replication::replica::{Content, DiskError};
 use stor_satellite_network::peer_tls::Peers;
 use stor_satellite_server::replica_server::{Fetcher, FillState, FillTarget, Reply, Server};
@@ -25,15 +25,13 @@ use super::Remote;
 use super::peers::Links;
 use super::source::{Origin, Piece, SPAN_BLOCKS, Source, SourceError, piece};
 use super::state::{Peer, State};
-use crate::backup::outcome::{EXPLAIN_AFTER, JobError, Outcome, STALL_TIMEOUT};
+use crate::backup::outcome::{JobError, Outcome, STALL_TIMEOUT};
 use crate::job::{Job, Signals, background_runtime};
 
 /// The interval at which the replica is asked what it lacks, and the one while it is about to open or to be full.
 const WATCH_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 /// The interval at which a waiting task checks what depends on the time.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay before a source is opened again that could not be.
-const REOPEN_DELAY: Duration = Duration::from_secs(2);
 /// The interval at which the blocks that the source lacks are tried again.
 const RETRY_LOST_INTERVAL: Duration = Duration::from_secs(15);
 /// The time that a stopped job gives its replica to close, and then the remote to remove the hold.
@@ -67,8 +65,8 @@ pub(super) struct Filler {
     pub(super) links: Links,
     pub(super) plan: watch::Sender<Plan>,
     /// `None` until the first attempt to open it has ended.
-    source: watch::Sender<Option<Result<Arc<Source>, SourceError>>>,
-    progress: Arc<Progress>,
+    pub(super) source: watch::Sender<Option<Result<Arc<Source>, SourceError>>>,
+    pub(super) progress: Arc<Progress>,
     /// Present while the job's tasks run.
     runtime: Mutex<Option<Handle>>,
     demands: Semaphore,
@@ -290,132 +288,6 @@ impl Filler {
         error
             .filter(|error| !error.is_temporary || is_stalled)
             .map_or(Ok(()), Err)
-    }
-
-    /// Opens the source, and does so again with new settings and to renew the hold.
-    async fn keep_source(&self) -> ! {
-        let (mut plans, mut last) = (self.plan.subscribe(), None);
-        loop {
-            let settings = plans.borrow().settings.clone();
-            let is_same = last.replace(settings.clone()).as_ref() == Some(&settings);
-            let attempt = async {
-                let opened = self
-                    .watched(Box::pin(self.origin.open(
-                        &settings,
-                        &self.remote.throttle,
-                        &self.progress,
-                    )))
-                    .await;
-                let delay = if opened.is_ok() {
-                    HOLD_REFRESH_INTERVAL
-                } else {
-                    REOPEN_DELAY
-                };
-                if let Ok(source) = &opened {
-                    self.update(|state| (state.data_ranges, state.has_opened) = (source.data_ranges(), true));
-                }
-                // A source that is open may work on, although its hold could not be renewed.
-                if opened.is_ok() || !is_same || !matches!(*self.source.borrow(), Some(Ok(_))) {
-                    self.source.send_replace(Some(opened.map(Arc::new)));
-                }
-                sleep(delay).await;
-            };
-            tokio::select! {
-                () = attempt => {}
-                () = async { drop(plans.wait_for(|plan| plan.settings != settings).await) } => {}
-            }
-        }
-    }
-
-    /// Runs an operation on the source, and records how it ends or that it hangs.
-    async fn watched<T>(
-        &self,
-        operation: impl Future<Output = Result<T, SourceError>>,
-    ) -> Result<T, SourceError> {
-        let mut operation = std::pin::pin!(operation);
-        loop {
-            let activity = self.progress.activity();
-            match timeout(EXPLAIN_AFTER, &mut operation).await {
-                Ok(result) => {
-                    self.update(|state| state.source_error = result.as_ref().err().cloned());
-                    return result;
-                }
-                Err(_) if self.progress.activity() == activity => {
-                    let mut hang =
-                        SourceError::from("waiting for the source, which does not respond".to_owned());
-                    hang.error.is_temporary = true;
-                    self.update(|state| state.source_error = Some(hang));
-                }
-                Err(_) => {}
-            }
-        }
-    }
-
-    /// Finds what the first damage means for other backups. The leader learns of both together.
-    async fn examine_damage(&self) -> ! {
-        self.until(|state| state.damage_at()).await;
-        let settings = self.plan.borrow().settings.clone();
-        let findings = timeout(EXPLAIN_AFTER, self.origin.findings(&settings, &self.progress)).await;
-        self.update(|state| state.findings = Some(findings.ok().and_then(Result::ok).unwrap_or_default()));
-        std::future::pending().await
-    }
-
-    /// Gets blocks from this node's log or its source. Dropping the future stops no download.
-    pub(super) async fn download(&self, blocks: &[u64], is_background: bool) -> Result<Vec<Piece>, String> {
-        let is_free = |state: &State| blocks.iter().all(|block| !state.downloading.get(*block));
-        let (mut found, rest) = self
-            .until(|state| {
-                let (found, rest) = is_free(state).then(|| state.log.find(blocks))?;
-                for block in &rest {
-                    state.downloading.set(*block);
-                }
-                Some((found, rest))
-            })
-            .await;
-        if !rest.is_empty() {
-            let (sender, downloaded) = oneshot::channel();
-            self.spawn(async move |this| drop(sender.send(this.read_source(rest, is_background).await)));
-            found.extend(downloaded.await.map_err(|_| "the job has ended")??);
-        }
-        Ok(found)
-    }
-
-    async fn read_source(&self, blocks: Vec<u64>, is_background: bool) -> Result<Vec<Piece>, String> {
-        let mut sources = self.source.subscribe();
-        let source = sources
-            .wait_for(Option::is_some)
-            .await
-            .ok()
-            .and_then(|source| source.clone());
-        let read = match source {
-            Some(Ok(source)) => tokio::select! {
-                read = self.watched(source.read(&blocks)) => read,
-                _ = sources.changed() => Err("the source has been opened again".to_owned().into()),
-            },
-            Some(Err(error)) => Err(error),
-            None => Err("the job has ended".to_owned().into()),
-        };
-        let read = read.or_else(|error| {
-            let bytes = |run| ByteRange::of_blocks(run, self.origin.identity().size);
-            let lost = |run| Piece {
-                range: bytes(run),
-                content: Content::Unobtainable,
-            };
-            if error.is_gone {
-                Ok(runs(blocks.iter().copied()).into_iter().map(lost).collect())
-            } else {
-                Err(error.error.message)
-            }
-        });
-        self.update(|state| {
-            state
-                .log
-                .append(read.as_deref().unwrap_or_default(), Instant::now());
-            for block in &blocks {
-                state.downloading.clear(*block);
-            }
-        });
-        read.inspect(|pieces| self.store(pieces, is_background))
     }
 
     /// Gives the replica those of the pieces that it needs.

@@ -8,6 +8,7 @@
 //! The replica decides what it takes (F1), so a piece may arrive late, twice, or from any node. Everything here only saves
 //! time and traffic: a node that reaches no other one downloads by itself.
 
+mod download;
 mod filler;
 mod log;
 pub(crate) mod nbd;
