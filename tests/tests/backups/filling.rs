@@ -106,7 +106,12 @@ pub(crate) fn check_writer_through_faults(
     // The catalogue does not know that this is the same location, so it acts like a second cluster.
     cluster.storctl_line(&format!("remote create other {}", target.arguments()))?;
     cluster.storctl_line("backup delete db1@b --remote other --yes")?;
-    cluster.storctl_line("backup purge db1@b --remote other --yes")?;
+    if !cluster
+        .storctl_line("backup list --remote other --deleted -o name")?
+        .is_empty()
+    {
+        cluster.storctl_line("backup purge db1@b --remote other --yes")?;
+    }
 
     for node in nodes {
         cluster.kill(&[node])?;
