@@ -269,6 +269,11 @@ impl<T> PoolQueue<T> {
         self.limits.set_shares(now, shares);
     }
 
+    /// Lets a volume exceed its limits for a moment, because a snapshot is about to wait for its writes.
+    pub fn hurry(&mut self, now: Time, volume: VolumeId) {
+        self.limits.hurry(now, volume);
+    }
+
     /// Returns the demands on the limits of all tenants, and of the volumes that are in use.
     pub fn demands(&mut self, now: Time) -> Vec<(Account, [Demand; 2])> {
         self.limits.demands(now)

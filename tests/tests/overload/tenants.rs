@@ -1,5 +1,6 @@
 //! A tenant that wants far more than its limit.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -8,6 +9,26 @@ use stor_tests::cluster::{self, CLIENT};
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
+
+#[test]
+fn snapshot_does_not_wait_for_a_large_write_that_a_limit_holds() -> anyhow::Result<()> {
+    cluster::with(|cluster| {
+        cluster.storctl_line("tenant create a --total-bandwidth 128Ki")?;
+        cluster.storctl_line("volume create a.one 64Mi --tenant a")?;
+        let volume = Volume::of(cluster, "a.one");
+        let mut handle = volume.attach_socket()?.open()?;
+        std::thread::scope(|scope| {
+            let write = scope.spawn(move || handle.write(0, &vec![7; 16 << 20]));
+            wait::until(wait::LONG, "the write has begun", || {
+                Ok(volume.files("s1")?.0.metadata()?.blocks() >= 2048)
+            })?;
+            let snapshot = cluster.storctl_line("snapshot create a.one@now");
+            cluster.storctl_line("tenant set a --total-bandwidth 0")?;
+            ensure!(write.join().is_ok_and(|written| written.is_ok()));
+            snapshot.map(drop)
+        })
+    })
+}
 
 #[test]
 fn limit_on_the_total_holds_and_removes_no_replica() -> anyhow::Result<()> {

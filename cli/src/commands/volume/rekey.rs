@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueHint};
 use stor_api::calls;
 use stor_api::client::Filter;
-use stor_api::objects::Rekey;
+use stor_api::objects::{Rekey, Volume};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -35,19 +35,28 @@ pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Fail
     let (old, new) = (KeyFile::read(&args.key_file)?, KeyFile::read(&args.new_key_file)?);
     let keys = (&old, &new);
     if let Some(name) = &args.name {
-        return rekey_one(context, name, keys).await;
+        rekey_one(context, name, keys).await?;
+        context.out.remark("nodes need the new key at the next attach; keep the old one for existing clones and backups, which keep the key that they were made with");
+        return Ok(());
     }
     // A repeated command finds its volumes with the new key.
     let mut volumes = context.client.volumes(&Filter::default()).await?;
-    volumes.retain(|one| {
-        one.encrypted
-            && [&old, &new]
-                .iter()
-                .any(|key| key.open("", one.wrapped_key.as_deref()).is_ok())
-    });
+    volumes.retain(|one| one.encrypted);
+    let has_neither = |one: &mut Volume| {
+        [&old, &new]
+            .iter()
+            .all(|key| key.open("", one.wrapped_key.as_deref()).is_err())
+    };
+    let others: Vec<String> = volumes.extract_if(.., has_neither).map(|one| one.name).collect();
     if volumes.is_empty() {
         let title = format!("no volume has the key in {}", args.key_file.display());
         return Err(Failure::new(Exit::Unauthorized, title).help("pass the file with the current key"));
+    }
+    if !others.is_empty() {
+        context.out.remark(&format!(
+            "these volumes have neither key, and keep theirs: {}",
+            others.join(" ")
+        ));
     }
     let trash = context.client.deleted_volumes(&Filter::default()).await?;
     for volume in trash
@@ -58,6 +67,9 @@ pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Fail
             .out
             .remark(&format!("volume {} in the trash keeps the old key", volume.name));
     }
+    context
+        .out
+        .remark("nodes need the new key at the next attach; keep the old one for existing backups");
     let names: Vec<String> = volumes.into_iter().map(|one| one.name).collect();
     context
         .for_all(&names, async |context: &Context, name: &str| {
@@ -85,10 +97,6 @@ async fn rekey_one(context: &Context, name: &str, (old, new): (&KeyFile, &KeyFil
         new_wrapped_key: wrapped,
     };
     context.send(calls::rekey_volume(name, &rekey)).await?;
-    context.out.remark(
-        "nodes need the new key at the next attach; keep the old one for existing clones and backups, which \
-         keep the key that they were made with",
-    );
     context.out.done(
         &Done::new("volume", name, "rekeyed"),
         &format!("volume {name} has the new key"),

@@ -16,7 +16,7 @@ use crate::feature_version::GRANTED_ACCESS;
 use crate::objects::enrollment::DELETE_TENANT_JOIN_TOKENS;
 use crate::objects::expendable::Part;
 use crate::objects::node::Node;
-use crate::objects::volume::{Placement, RateLimits, Volume};
+use crate::objects::volume::{Placement, RateLimits, Volume, describe_limits};
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
@@ -277,11 +277,15 @@ impl Apply<'_> {
         }
         expect_revision(&object, expect, found.revision)?;
         self.store_tenant(spec).await?;
+        let mut message = "The tenant's quotas or allowed pools were changed.".to_owned();
         if found.spec.total != spec.total {
             self.publish_limits(&spec.name).await?;
+            message = format!(
+                "The tenant's settings were changed, and the sum of its volumes {}.",
+                describe_limits(spec.total)
+            );
         }
-        let message = "The tenant's quotas or allowed pools were changed.";
-        self.info("tenant-changed", &object, message).await?;
+        self.info("tenant-changed", &object, &message).await?;
         Ok(Outcome::Changed)
     }
 

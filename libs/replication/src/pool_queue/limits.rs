@@ -10,6 +10,8 @@ use crate::time::Time;
 
 /// The seconds by which clients may run ahead of a share.
 const BURST: f64 = 0.25;
+/// The requests and the bytes by which a volume may overdraw a share while a snapshot waits for its writes, and for how long.
+const OVERDRAFT: ([f64; 2], Duration) = ([1024.0, 134_217_728.0], Duration::from_secs(5));
 /// The shortest time over which a demand is measured. A node reports once per second.
 const PERIOD: Duration = Duration::from_millis(800);
 /// The demand of a volume is reported for this long after its last request.
@@ -110,6 +112,13 @@ impl<T> Gate<T> {
         self.buckets.iter().map(Bucket::delay).fold(0.0, f64::max)
     }
 
+    fn allows_overdraft(&self) -> bool {
+        self.buckets
+            .iter()
+            .zip(OVERDRAFT.0)
+            .all(|(bucket, most)| bucket.debt <= bucket.rate() * BURST + most)
+    }
+
     fn charge(&mut self, amounts: [f64; 2]) {
         self.used = Some(self.advanced);
         for (bucket, amount) in self.buckets.iter_mut().zip(amounts) {
@@ -158,6 +167,8 @@ pub(super) struct Limits<T> {
     gates: BTreeMap<Account, Gate<T>>,
     /// The accounts that hold requests.
     holding: BTreeSet<Account>,
+    /// Until when each volume may overdraw.
+    hurried: BTreeMap<VolumeId, Time>,
     /// The requests that have passed all their limits after a wait.
     pub(super) released: VecDeque<Waiting<T>>,
 }
@@ -168,6 +179,7 @@ impl<T> Limits<T> {
             terms: BTreeMap::new(),
             gates: BTreeMap::new(),
             holding: BTreeSet::new(),
+            hurried: BTreeMap::new(),
             released: VecDeque::new(),
         }
     }
@@ -238,7 +250,12 @@ impl<T> Limits<T> {
         {
             let gate = self.gates.get_mut(&account)?;
             gate.advance(now);
-            if !gate.waiting.is_empty() || gate.delay() > 0.0 {
+            let overdraws = self
+                .hurried
+                .get(&request.volume)
+                .is_some_and(|until| now < *until)
+                && gate.allows_overdraft();
+            if !overdraws && (!gate.waiting.is_empty() || gate.delay() > 0.0) {
                 return Some(account);
             }
             gate.charge(amounts);
@@ -252,6 +269,40 @@ impl<T> Limits<T> {
             None => self.released.push_back(waiting),
         }
         self.holding.insert(account);
+    }
+
+    /// Lets a volume's requests pass on credit, which its accounts pay back afterwards.
+    pub(super) fn hurry(&mut self, now: Time, volume: VolumeId) {
+        self.hurried.retain(|_, until| now < *until);
+        self.hurried.insert(volume, now + OVERDRAFT.1);
+        let accounts: Vec<_> = self
+            .terms
+            .get(&volume)
+            .into_iter()
+            .flat_map(|terms| terms.accounts(volume))
+            .collect();
+        let mut passed = None;
+        for (account, _) in accounts {
+            let Some(gate) = self.gates.get_mut(&account) else {
+                continue;
+            };
+            let (own, others): (VecDeque<_>, _) = gate
+                .waiting
+                .drain(..)
+                .partition(|one| one.request.volume == volume);
+            gate.waiting = others;
+            for waiting in own {
+                self.move_on(now, waiting, passed.as_ref());
+            }
+            passed = Some(account);
+        }
+    }
+
+    fn move_on(&mut self, now: Time, waiting: Waiting<T>, passed: Option<&Account>) {
+        match self.pass(now, &waiting.request, passed) {
+            Some(next) => self.hold(next, waiting),
+            None => self.released.push_back(waiting),
+        }
     }
 
     /// Moves on the requests whose time has come.
@@ -270,10 +321,7 @@ impl<T> Limits<T> {
                         .and_then(|terms| terms.amounts(&waiting.request))
                         .unwrap_or_default(),
                 );
-                match self.pass(now, &waiting.request, Some(&account)) {
-                    Some(next) => self.hold(next, waiting),
-                    None => self.released.push_back(waiting),
-                }
+                self.move_on(now, waiting, Some(&account));
             }
         }
     }

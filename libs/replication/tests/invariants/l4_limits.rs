@@ -211,3 +211,24 @@ fn pool_that_only_holds_requests_is_neither_hung_nor_saturated_and_lets_them_go_
     (0..20).for_each(|id| pool.set_terms(site.now, VolumeId(Uuid::from_u128(id)), Terms::default()));
     assert!(site.run(&jobs, 1) > 1000 && site.pools[0].demands(site.now).is_empty());
 }
+
+#[test]
+fn snapshot_drains_its_volume_on_credit_and_an_engine_gains_nothing_by_asking_again() {
+    let (mut site, job) = (
+        Site::new(&total([LIMIT, 0])),
+        Job {
+            depth: 900,
+            ..reader(0, 0)
+        },
+    );
+    site.run(std::slice::from_ref(&job), 8);
+    let hurry = |site: &mut Site| site.pools[0].hurry(site.now, VolumeId::default());
+    hurry(&mut site);
+    assert!(site.run(&[], 1) > 890 && site.requests.is_empty());
+    let mut completed = 0;
+    for _ in 0..20 {
+        hurry(&mut site);
+        completed += site.run(std::slice::from_ref(&job), 1);
+    }
+    assert!(completed < 22 * LIMIT, "{completed}");
+}

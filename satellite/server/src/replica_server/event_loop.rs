@@ -397,6 +397,13 @@ impl Loop<'_> {
             Event::Open { header, .. } | Event::Request { header, .. } => Some(header.kind),
             _ => None,
         };
+        if request == Some(Kind::MaySnapshot) {
+            served
+                .spec
+                .store
+                .queue()
+                .with(|queue, now| queue.hurry(now, key.0));
+        }
         if request == Some(Kind::Confirm) {
             served.spec.store.note_checksums_recomputed(key.0);
         }
