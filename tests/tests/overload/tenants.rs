@@ -1,6 +1,5 @@
 //! A tenant that wants far more than its limit.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -13,15 +12,17 @@ use stor_tests::writer::{OnLoss, Writer};
 #[test]
 fn snapshot_does_not_wait_for_a_large_write_that_a_limit_holds() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        cluster.storctl_line("tenant create a --total-bandwidth 128Ki")?;
+        cluster.storctl_line("tenant create a --total-bandwidth 64Ki")?;
         cluster.storctl_line("volume create a.one 64Mi --tenant a")?;
         let volume = Volume::of(cluster, "a.one");
         let mut handle = volume.attach_socket()?.open()?;
+        // The first write passes, and the second one waits for minutes until that is paid for.
+        let data = vec![7; 16 << 20];
+        handle.write(0, &data)?;
         std::thread::scope(|scope| {
-            let write = scope.spawn(move || handle.write(0, &vec![7; 16 << 20]));
-            wait::until(wait::LONG, "the write has begun", || {
-                Ok(volume.files("s1")?.0.metadata()?.blocks() >= 2048)
-            })?;
+            let write = scope.spawn(move || handle.write(0, &data));
+            std::thread::sleep(Duration::from_secs(2));
+            ensure!(!write.is_finished(), "the limit holds nothing");
             let snapshot = cluster.storctl_line("snapshot create a.one@now");
             cluster.storctl_line("tenant set a --total-bandwidth 0")?;
             ensure!(write.join().is_ok_and(|written| written.is_ok()));
