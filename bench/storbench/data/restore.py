@@ -1,9 +1,9 @@
 """How soon a restored volume serves, and what its fill costs, with S3 at 100 Mbit/s and 20 ms.
 
-The times run from the start of `backup restore`. The part `fill` restores three replicas, and the others one. A
-build that cannot serve during a restore always restores one, and skips the large backup. The part `postgres`
-restores a running database whose rows compress to half, and asks for one row. Needs minio; that part also needs
-root and PostgreSQL.
+The times run from the start of `backup restore`. The part `fill` restores three replicas, and the others
+one. A build that cannot serve during a restore always restores one, and skips the large backup. The part
+`postgres` restores a running database whose rows compress to half, and asks for one row. Needs minio; that
+part also needs root and PostgreSQL.
 """
 
 import argparse

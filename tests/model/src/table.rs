@@ -101,6 +101,26 @@ pub const NOT_MODELLED: &[(&str, &str, &str)] = &[
         "The turns only delay a request, and the model has one volume",
     ),
     (
+        "L4",
+        "storage nodes keep the limits",
+        "A limit only delays a request, which the model allows at any point",
+    ),
+    (
+        "F1",
+        "a missing block is fetched first",
+        "The model has no source. The tests `f1_fill_model` and `f3_source_wait` run a real replica through fills",
+    ),
+    (
+        "F2",
+        "the fill map follows the data",
+        "The model has no source. The tests `f1_fill_model` and `f3_source_wait` run a real replica through fills",
+    ),
+    (
+        "F3",
+        "waiting for the source is not slowness",
+        "The model has no source. The tests `f1_fill_model` and `f3_source_wait` run a real replica through fills",
+    ),
+    (
         "H4",
         "the next primary is one of the secondaries",
         "The catalogue chooses the node for the next epoch, and the choice does not affect the model. The \

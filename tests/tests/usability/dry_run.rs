@@ -78,6 +78,7 @@ remote delete r
 backup create b --remote r
 backup restore a@s --remote r --as c
 backup restore a@s --remote r --into a
+backup open a@s --remote r --as c
 backup verify a@s --remote r
 backup pin a@s --remote r
 backup unpin a@s --remote r
