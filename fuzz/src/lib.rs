@@ -113,6 +113,13 @@ pub const ENTRIES: &[Entry] = &[
     #[cfg(feature = "daemons")]
     entry("disks", daemons::disks, 256, 64 << 10),
     #[cfg(feature = "daemons")]
+    entry(
+        "thin-dump",
+        stor_satellite_storage::pool::usage::thin_dump::fuzz,
+        64,
+        16 << 10,
+    ),
+    #[cfg(feature = "daemons")]
     entry("backup-objects", stor_backup::fuzzing::objects, 256, 512 << 10),
     #[cfg(feature = "daemons")]
     entry("backup-settings", stor_backup::fuzzing::settings, 256, 64 << 10),

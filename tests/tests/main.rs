@@ -32,6 +32,7 @@ mod runbooks;
 mod security;
 mod setup;
 mod snapshots;
+mod tenants;
 mod transfers;
 mod trash;
 mod upgrade;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use stor_encryption::{DataKey, Error, Passphrase};
+use stor_input::text::printable;
 
 use crate::error::{Exit, Failure};
 
@@ -30,6 +31,14 @@ impl KeyFile {
             path: path.to_owned(),
             passphrase,
         })
+    }
+
+    /// The name to show for the key: `given`, or else that of the file. A pipe has none.
+    pub fn name(&self, given: Option<String>) -> Option<String> {
+        let is_named =
+            self.path.is_file() && !self.path.starts_with("/dev/fd") && self.path != Path::new("/dev/stdin");
+        let own = self.path.file_name().filter(|_| is_named);
+        given.or_else(|| Some(printable(&own?.to_string_lossy()).into_owned()))
     }
 
     /// Returns the wrapped form of `key`.

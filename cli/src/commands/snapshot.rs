@@ -1,5 +1,6 @@
 //! The `storctl snapshot` commands.
 
+mod images;
 mod rollback;
 
 use clap::Subcommand;
@@ -44,7 +45,14 @@ pub(crate) enum SnapshotVerb {
         /// The same as --volume
         #[arg(value_name = "VOLUME", add = completion::volumes(), value_parser = parse::existing, conflicts_with = "volume")]
         of: Option<String>,
+        /// Show the snapshots that are granted to tenants; with a tenant's token, those that it may use
+        #[arg(long, conflicts_with_all = ["volume", "of"])]
+        granted: bool,
     },
+    /// Allow tenants to create volumes from a snapshot, such as a golden image
+    Grant(images::TenantArgs),
+    /// Stop tenants from creating volumes from a snapshot; those that they have created stay
+    Revoke(images::TenantArgs),
     /// Create a new volume from a snapshot; `volume create --from-snapshot` has more options
     Restore {
         /// Snapshot to restore
@@ -99,8 +107,11 @@ pub(crate) async fn run(context: &Context, verb: SnapshotVerb) -> Result<(), Fai
             name,
             group,
             copy,
-        } => volume::restore_snapshot(context, (snapshot, group), name, copy).await,
-        SnapshotVerb::List { volume, of } => {
+        } => volume::restore_snapshot(context, (snapshot, group), (name, None), copy).await,
+        SnapshotVerb::Grant(args) => images::change(context, args, true).await,
+        SnapshotVerb::Revoke(args) => images::change(context, args, false).await,
+        SnapshotVerb::List { granted: true, .. } => images::list(context).await,
+        SnapshotVerb::List { volume, of, .. } => {
             let volume = volume.or(of);
             let empty_message = match &volume {
                 Some(volume) => format!("volume {} has no snapshots", client.volume(volume).await?.name),

@@ -20,6 +20,7 @@ use crate::output::table::{Fields, Table};
 use crate::parse;
 
 mod kubernetes;
+mod usage;
 
 impl Object for Tenant {
     const KIND: Kind = Kind::Tenant;
@@ -61,6 +62,8 @@ pub(crate) enum TenantVerb {
         #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
     },
+    /// Show the space and the I/O of tenants, now or in a past month
+    Usage(usage::UsageArgs),
     /// Change the quotas, allowed pools or I/O limits of a tenant; only the I/O limits affect existing volumes
     Set {
         /// Tenant name
@@ -134,6 +137,7 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
         TenantVerb::List => context
             .out
             .list(client.tenants().await?, "no tenants found", table),
+        TenantVerb::Usage(args) => usage::run(context, args).await,
         TenantVerb::Describe { name } => describe(context, &name).await,
         TenantVerb::Set { name, settings } => {
             let before = ChangedSettings::<Tenant>::current(context, &name).await?;

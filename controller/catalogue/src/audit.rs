@@ -165,6 +165,18 @@ impl Subject {
                 Some(Self::Name(labels.join(" ")))
             }
             Action::DeleteSnapshot(DeleteSnapshot { snapshot: id, .. }) => snapshot(id, String::new()),
+            Action::ChangeSnapshotGrants(args) => {
+                let signed = args
+                    .grant
+                    .iter()
+                    .map(|name| [" +", name])
+                    .chain(args.revoke.iter().map(|name| [" -", name]));
+                snapshot(&args.snapshot, signed.flatten().collect())
+            }
+            Action::GiveVolume(args) => named(
+                &args.name.from,
+                format!(" to {} as {}", args.tenant, args.name.to),
+            ),
             Action::CloneVolume(CloneVolume { snapshot, into, .. }) => {
                 named(&snapshot.volume, format!(" as {}", into.name))
             }

@@ -23,12 +23,12 @@ use crate::Time;
 pub use crate::context::By;
 use crate::context::{Apply, ApplyResult};
 use crate::feature_version::{
-    ATOMIC_CHANGES, DEFAULT_TRASH, FILLS, GRANTED_ACCESS, NAMED_CAUSES, TENANT_TOTALS,
+    ATOMIC_CHANGES, DEFAULT_TRASH, FILLS, GRANTED_ACCESS, NAMED_CAUSES, SHARED_IMAGES, TENANT_TOTALS, USAGE,
 };
 use crate::objects::{
     annotation, api_token, attachment, backup, ca, ceiling, checksums, class, engine_rollout, enrollment,
     expendable, login, mirror, node, pool, recovery, remote, replica, schedule, scrub, signing_key, snapshot,
-    target, tenant, transfer, volume, webhook,
+    target, tenant, transfer, usage, volume, webhook,
 };
 use crate::outcome::{Kind, Outcome};
 
@@ -495,6 +495,8 @@ commands! {
     /// Fails a clone whose volume cannot be created. The temporary snapshot's data is removed, and the reason
     /// stays visible for a while.
     FailClone(args: snapshot::FailClone) => fail_clone(args.snapshot, &args.reason);
+    /// Lets tenants create volumes from a snapshot, or ends that.
+    ChangeSnapshotGrants(args: snapshot::ChangeGrants) => change_snapshot_grants(args), since SHARED_IMAGES;
     /// Creates a volume from a snapshot.
     RestoreSnapshot(restore: snapshot::Restore) => restore_snapshot(restore);
     /// Places the replicas of a restore again. Only a volume that has never been usable is changed.
@@ -536,6 +538,13 @@ commands! {
     /// Ends a transfer, and deletes its incomplete volume or its temporary snapshot.
     EndTransfer(args: transfer::EndTransfer) => end_transfer(args.id, args.is_expired);
 
+    /// Replaces the space that a tenant has in the pools, or in one remote.
+    RecordSpace(args: usage::RecordSpace) => record_space(args), since USAGE;
+    /// Adds the I/O that a pool has counted to this month.
+    RecordIo(args: usage::RecordIo) => record_io(args), since USAGE;
+    /// Records that the space of the tenants has not changed.
+    ExtendUsage => extend_usage(), since USAGE;
+
     /// Creates a volume, with replicas at the locations that placement chose.
     CreateVolume(new: volume::NewVolume) => create_volume(new);
     /// Marks a detached volume and its replicas for removal.
@@ -566,6 +575,8 @@ commands! {
     } => accept_no_backups(name);
     /// Renames a detached volume.
     RenameVolume(args: volume::NameVolume) => rename_volume(args);
+    /// Gives a detached volume and its snapshots to another tenant.
+    GiveVolume(args: volume::GiveVolume) => give_volume(args), since SHARED_IMAGES;
     /// Records a volume's desired number of replicas. Other commands add and remove the replicas.
     SetReplicaCount(args: volume::SetReplicaCount) => set_replica_count(&args.name, args.expect, args.count);
     /// Starts growing a volume. The size replaces the target of a pending resize.
@@ -595,7 +606,7 @@ commands! {
     /// Completes a resize, after every in-sync replica has reported the new size.
     GrowVolume(args: volume::GrowVolume) => grow_volume(args.volume, args.size, args.expect);
     /// Replaces the wrapped key of an encrypted volume.
-    RekeyVolume(args: volume::RekeyVolume) => rekey_volume(&args.name, &args.old, &args.new);
+    RekeyVolume(args: volume::RekeyVolume) => rekey_volume(args);
 
     /// Creates a webhook.
     CreateWebhook(spec: webhook::StoredWebhookSpec) => create_webhook(spec);

@@ -30,3 +30,9 @@ pub const INCOMPLETE_GROUPS: u32 = 26;
 pub const FILLS: u32 = 26;
 /// A tenant has a limit on the sum of its I/O.
 pub const TENANT_TOTALS: u32 = 26;
+/// The usage of tenants is recorded.
+pub const USAGE: u32 = 26;
+/// A snapshot can be granted to tenants, and a volume can change its tenant.
+pub const SHARED_IMAGES: u32 = 26;
+/// The key of a volume has a name and a time.
+pub const NAMED_KEYS: u32 = 26;

@@ -72,6 +72,7 @@ fn changes_grants(action: &Action) -> bool {
             | Action::ChangeRemote(_)
             | Action::HandOverBackups(_)
             | Action::DeleteRemote(_)
+            | Action::ChangeSnapshotGrants(_)
             | Action::CreateTarget(_)
             | Action::ChangeTarget(_)
             | Action::DeleteTarget(_)

@@ -46,6 +46,8 @@ pub struct Timeouts {
     pub mirror_poll: Duration,
     /// How long the trash keeps what has no `keep-deleted` setting. It covers a week of absence.
     pub default_trash: Duration,
+    /// Time between two measurements of what the tenants use, in a small cluster.
+    pub usage_interval: Duration,
 }
 
 impl Default for Timeouts {
@@ -58,6 +60,7 @@ impl Default for Timeouts {
             webhook_delay: Duration::from_secs(30),
             mirror_poll: Duration::from_secs(10),
             default_trash: Duration::from_hours(7 * 24),
+            usage_interval: Duration::from_mins(1),
         }
     }
 }
@@ -75,6 +78,7 @@ impl Timeouts {
                 "transfer-lease" => &mut timeouts.transfer_lease,
                 "locality-delay" => &mut timeouts.locality_delay,
                 "webhook-delay" => &mut timeouts.webhook_delay,
+                "usage-interval" => &mut timeouts.usage_interval,
                 "mirror-poll" => &mut timeouts.mirror_poll,
                 "default-trash" if seconds == "0" => {
                     timeouts.default_trash = Duration::ZERO;

@@ -7,6 +7,12 @@ use stor_replication::pool_queue::{Demand, divide};
 
 use crate::observed::Observations;
 
+/// Whether any pool reports a demand.
+pub fn has_demands(observed: &Observations) -> bool {
+    let mut pools = observed.nodes().flat_map(|(_, report)| report.pools.values());
+    pools.any(|pool| pool.load.as_ref().is_some_and(|load| !load.demands.is_empty()))
+}
+
 /// Returns the shares of each online node that reports a demand. Only nodes that `is_storage` accepts count, because a
 /// tenant's node can report anything.
 pub fn shares(observed: &Observations, is_storage: impl Fn(&str) -> bool) -> BTreeMap<String, Shares> {

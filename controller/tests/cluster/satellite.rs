@@ -340,6 +340,7 @@ fn handle_message(
         from_controller::Kind::RemoveOrphans(_)
         | from_controller::Kind::ResyncNow(_)
         | from_controller::Kind::Shares(_)
+        | from_controller::Kind::UsageRequest(_)
         | from_controller::Kind::FindChangedBlocks(_)
         | from_controller::Kind::ChunkRequest(_)
         | from_controller::Kind::BackupJobs(_) => {}

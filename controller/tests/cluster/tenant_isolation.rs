@@ -8,7 +8,7 @@ use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use stor_api::calls;
 use stor_api::client::{Client, Filter};
-use stor_api::objects::{SnapshotSpec, SnapshotsSpec, VolumeState};
+use stor_api::objects::{ImageChange, SnapshotSpec, SnapshotsSpec, VolumeState};
 use stor_pki::{Identity, PrivateKey};
 use stor_proto::satellite::{SnapshotReady, change_view, reply};
 
@@ -65,6 +65,16 @@ pub(crate) async fn populate_tenant(controllers: &[Controller], tenant: &str) ->
     });
     let reply = satellite.change(&volume.id, ready).await;
     assert!(matches!(reply.kind, Some(reply::Kind::Volume(_))), "{reply:?}");
+    // This gives the list of images an entry to hide.
+    let grant = ImageChange {
+        grant: vec![tenant.to_owned()],
+        ..ImageChange::default()
+    };
+    controllers[0]
+        .client()
+        .send(calls::change_image(&volume.name, &name, &grant))
+        .await
+        .unwrap();
     (token, satellite)
 }
 
@@ -220,6 +230,10 @@ impl BetaClient<'_> {
         for filter in filters.filter(|name| !named && ["volume", "node"].contains(name)) {
             let filtered = |tenant: &str| format!("{}?{filter}={filter}-{tenant}", operation.path(tenant));
             self.assert_hidden(method, filtered, |_| None).await;
+        }
+        if path.ends_with("/usage") {
+            self.assert_hidden(method, |tenant| format!("{path}?tenant={tenant}"), |_| None)
+                .await;
         }
         // Responses about beta's own objects must not mention alpha either.
         let dry = if method == Method::GET {

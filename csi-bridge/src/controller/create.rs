@@ -48,7 +48,7 @@ impl Controller {
         let range = fit_file_system(
             request.capacity_range,
             &access,
-            request.volume_content_source.is_some(),
+            request.volume_content_source.is_some() || parameters.image.is_some(),
         )?;
         let attributes = Attributes::of(&request.mutable_parameters, Limits::default())?;
         if let Some(class) = attributes.class {
@@ -154,11 +154,23 @@ impl Controller {
             min_in_sync: parameters.min_in_sync,
             nodes: Vec::new(),
             properties: parameters.claim(),
+            tenant: None,
         };
         let range = range.as_ref();
         let source = request.volume_content_source.as_ref();
         let of = source.map(|source| source.r#type.as_ref());
         let bytes = match of {
+            None if let Some(image) = &parameters.image => {
+                let image = self.image(image, parameters).await?;
+                let bytes = at_least(range, image.size_bytes)?;
+                let spec = RestoreSpec {
+                    tenant: Some(self.tenant.clone()),
+                    ..restore(bytes, image.size_bytes)
+                };
+                self.send(calls::restore(&image.volume, &image.name, &spec))
+                    .await?;
+                bytes
+            }
             None => {
                 let bytes = bytes(range, DEFAULT_VOLUME_SIZE)?;
                 let zone = request.accessibility_requirements.as_ref().and_then(zone);

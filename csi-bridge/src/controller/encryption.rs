@@ -28,6 +28,7 @@ impl Controller {
         let wrapping = passphrase.clone();
         let wrapped = derive(move || DataKey::generate()?.wrap(&wrapping)).await;
         request.wrapped_key = Some(wrapped.map_err(|error| Status::unavailable(error.to_string()))?);
+        request.key_name = secret.get("keyName").map(|name| name.trim().to_owned());
         let volume = self.send(calls::create_volume(&request)).await?;
         if volume.wrapped_key == request.wrapped_key {
             return Ok(());

@@ -61,7 +61,9 @@ fn remedy(key: &str) -> Option<&'static str> {
         | "backingimagename"
         | "backingimagechecksum"
         | "backingimagedatasourcetype"
-        | "backingimagedatasourceparameters" => "import the image into a claim, and clone that claim",
+        | "backingimagedatasourceparameters" => {
+            "import the image, and name a granted snapshot of it in the parameter `image`"
+        }
         _ if key.starts_with("sys/fs/blkio_throttle") => "set rate limits in a VolumeAttributesClass",
         _ => return None,
     })

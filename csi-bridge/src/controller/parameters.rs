@@ -50,6 +50,8 @@ pub(super) struct Parameters {
     pub(super) min_in_sync: Option<u8>,
     pub(super) sector_size: Option<u32>,
     pub(super) encrypted: bool,
+    /// The volume and the name of the granted snapshot from which a claim without a source is created.
+    pub(super) image: Option<(String, String)>,
     pub(super) checksums: Option<Checksums>,
     /// Passed to the node plugin, which creates the file system.
     pub(super) mkfs_options: Option<String>,
@@ -92,6 +94,7 @@ impl Parameters {
             min_in_sync: self.min_in_sync,
             sector_size: self.sector_size,
             encrypted: self.encrypted,
+            image: self.image.take(),
             checksums: self.checksums,
             mkfs_options: self.mkfs_options.take(),
             mount_options: self.mount_options.take(),
@@ -176,10 +179,19 @@ impl Parameters {
                 "spread" => parsed.spread = text(),
                 "together" => parsed.together = text(),
                 "mininsync" => parsed.min_in_sync = Some(count(name, value)?),
-                "sectorsize" | "checksums" | "locality" | "schedule" | "keepdeleted" if value.is_empty() => {}
+                "sectorsize" | "checksums" | "locality" | "schedule" | "keepdeleted" | "image"
+                    if value.is_empty() => {}
                 "sectorsize" => parsed.sector_size = Some(typed(Type::SectorSize, name, value)?),
                 "encrypted" => parsed.encrypted |= switch(name, value)?,
                 "checksums" => parsed.checksums = Some(typed(Type::Switch, name, value)?),
+                "image" => {
+                    let (volume, snapshot) = names::parse_snapshot_id(value.trim()).ok_or_else(|| {
+                        Status::invalid_argument(format!(
+                            "invalid value for {name}: {value:?}; expected VOLUME@NAME from `storctl snapshot list --granted`"
+                        ))
+                    })?;
+                    parsed.image = Some((volume.to_owned(), snapshot.to_owned()));
+                }
                 "mkfsoptions" => parsed.mkfs_options = text(),
                 "keepdeleted" => {
                     let time = typed(Type::KeepDeleted, name, value)?;
@@ -199,7 +211,7 @@ impl Parameters {
                     return Err(Status::invalid_argument(format!(
                         "unknown StorageClass parameter {name:?}; the supported parameters are class, \
                          pool, replicas, tags, spread, together, minInSync, sectorSize, encrypted, checksums, \
-                         locality, mkfsOptions, schedule and keepDeleted"
+                         locality, mkfsOptions, schedule, keepDeleted and image"
                     )));
                 }
             }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use stor_api::kubernetes::FILE_SYSTEM;
+use stor_api::objects::Image;
 use stor_api::reads;
 use tonic::Status;
 
@@ -19,6 +20,30 @@ impl Controller {
     ) -> Result<(), Status> {
         let details = self.send(reads::volume(volume)).await?;
         check_source(details.encrypted, &details.properties, parameters)
+    }
+
+    /// Finds the image of a StorageClass, and calls [`check_source`] for it.
+    pub(super) async fn image(
+        &self,
+        (volume, name): &(String, String),
+        class: &Parameters,
+    ) -> Result<Image, Status> {
+        let mut images = self.all(reads::images()).await?.into_iter();
+        let found = images
+            .find(|one| (&one.volume, &one.name) == (volume, name) && one.tenants.contains(&self.tenant));
+        let image = found.ok_or_else(|| {
+            Status::not_found(format!(
+                "the image {volume}@{name} does not exist or is not granted to this cluster; an administrator of Stor can \
+                 run `storctl snapshot grant {volume}@{name} {}`",
+                self.tenant
+            ))
+        })?;
+        let properties = image
+            .file_system
+            .clone()
+            .map(|kind| (FILE_SYSTEM.to_owned(), kind));
+        check_source(false, &properties.into_iter().collect(), class)?;
+        Ok(image)
     }
 }
 

@@ -29,6 +29,7 @@ mod target;
 mod tenant;
 mod token;
 mod trash;
+mod usage;
 mod volume;
 mod webhook;
 
@@ -68,13 +69,14 @@ pub use schedule::{
 };
 pub use settings::{ClassChange, DEFAULT_REQUEST_TIMEOUT_MS, DEFAULT_SILENCE_TIMEOUT_MS, ReplicaCountChange};
 pub use snapshot::{
-    RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotFreeze, SnapshotPart,
-    SnapshotSpec, SnapshotState, SnapshotsSpec,
+    Image, ImageChange, RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState,
+    SnapshotFreeze, SnapshotPart, SnapshotSpec, SnapshotState, SnapshotsSpec,
 };
 pub use target::{Target, TargetChange, TargetMove, TargetProtocol, TargetSecrets, TargetSpec, TargetState};
-pub use tenant::{Tenant, TenantChange, TenantSpec};
+pub use tenant::{NewOwner, Tenant, TenantChange, TenantSpec};
 pub use token::{Audited, Identity, NewToken, Token, TokenRole, TokenSpec};
 pub use trash::{DeletedVolume, KEEP_DELETED_PROPERTY, OverwrittenContent, VolumeName};
+pub use usage::{Usage, UsageDetail, UsageQuery};
 pub use volume::{
     DEFAULT_SECTOR_SIZE, Deletion, Limits, PlacementRules, Rekey, Replica, ReplicaSpec, ReplicaState, Scrub,
     ScrubSpec, ScrubState, Tombstone, TombstoneState, Volume, VolumeAdoption, VolumeChange, VolumeSpec,

@@ -70,6 +70,11 @@ macro_rules! table {
         openapi() -> serde_json::Value = get(&["openapi.json"]);
         /// One tenant.
         tenant(name: &str) -> objects::Tenant = get(&["tenants", name]);
+        /// What the tenants use.
+        usage(query: &objects::UsageQuery) -> objects::Page<objects::Usage> = get(&["usage"])
+            .optional("month", query.month.as_deref())
+            .optional("tenant", query.tenant.as_deref())
+            .optional("by", query.by.as_ref().map(objects::word));
         /// One node.
         node(name: &str) -> objects::Node = get(&["nodes", name]);
         /// Checks whether the machine of a node or controller can be stopped without an outage.
@@ -120,6 +125,8 @@ macro_rules! table {
         controllers() -> objects::Controller = get(&["controllers"]);
         /// All tenants with their quotas and usage.
         tenants() -> objects::Tenant = get(&["tenants"]);
+        /// The snapshots that are granted to tenants.
+        images() -> objects::Image = get(&["images"]);
         /// All webhooks, without their secrets.
         webhooks() -> objects::Webhook = get(&["webhooks"]);
         /// All API tokens, without their secrets.

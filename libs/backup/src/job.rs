@@ -21,6 +21,7 @@ use crate::repository::Repository;
 pub use crate::restore::Overwrite;
 use crate::settings::Settings;
 use crate::site::{Claim, Exchange, Sites};
+use crate::sizes::Sizes;
 use crate::volume::Volume;
 
 /// What a job does.
@@ -224,6 +225,8 @@ pub enum Operation {
     Create,
     /// Open and test the repository.
     Open,
+    /// Give the repository this passphrase, and test it.
+    ChangePassphrase(crate::Secret),
     /// List backups.
     List(Query),
     /// Find the newest backups of a volume, from all clusters.
@@ -236,6 +239,10 @@ pub enum Operation {
     Pin(Pins),
     /// Examine the NBD export whose URL the settings have.
     Examine,
+    /// Sum the objects of each volume, from this token on.
+    Sizes(Option<String>),
+    /// Read one record of each of these volumes.
+    Describe(Vec<Uuid>),
 }
 
 /// The response to a [`Request`].
@@ -265,6 +272,12 @@ pub struct Reply {
     /// The result of [`Operation::Examine`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub export: Option<Export>,
+    /// The result of [`Operation::Sizes`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sizes: Option<Sizes>,
+    /// The result of [`Operation::Describe`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub descriptions: Vec<Description>,
 }
 
 /// What a node has learnt about an NBD export.
@@ -458,6 +471,8 @@ impl Summary {
         let series = all
             .into_iter()
             .filter(|_| new.run.is_some() && summary.rival.is_none())
+            // The volume may have had another tenant, whose backups stay.
+            .filter(|other| other.description.backup.tenant == new.backup.tenant)
             .filter_map(|other| Some((lineage::retention_time(new, &other.description)?, other)));
         for (planned, record) in series.take(MAX_OWNED) {
             let key = (record.description.backup.clone(), record.description.snapshot_id);

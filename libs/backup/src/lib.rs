@@ -30,6 +30,7 @@ mod repository;
 mod restore;
 mod settings;
 pub mod site;
+pub mod sizes;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::{Mutex, Semaphore};
 use uuid::Uuid;
@@ -18,7 +19,7 @@ use crate::progress::{Progress, Throttle};
 use crate::record::{BackupName, Description, Entry, Listing, Query, Record};
 use crate::restore::{Destination, InPlace, Overwrite};
 use crate::settings::{Secret, Settings};
-use crate::store::{self, Mode, Part, Patience, REPOSITORY_FILE, Store};
+use crate::store::{Mode, Part, Patience, REPOSITORY_FILE, Store};
 use crate::volume::{CONCURRENT_READS, Volume, list_records, read_record};
 use crate::{collect, probe, restore};
 
@@ -54,8 +55,8 @@ async fn with_passphrase<T: Send + 'static>(
     .await
 }
 
-/// Returns the ID and the keys, or `None` if the repository file does not exist.
-async fn unlock(store: &Store, settings: &Settings) -> Result<Option<(Uuid, Keys)>> {
+/// Returns the repository file and its bytes, or `None` if it does not exist.
+async fn read_header(store: &Store, settings: &Settings) -> Result<Option<(Header, Bytes)>> {
     let Some(stored) = store
         .get(REPOSITORY_FILE, Part::AtMost(header::MAX_BYTES))
         .await?
@@ -73,6 +74,14 @@ async fn unlock(store: &Store, settings: &Settings) -> Result<Option<(Uuid, Keys
              create it again",
         ));
     }
+    Ok(Some((header, stored)))
+}
+
+/// Returns the ID and the keys, or `None` if the repository file does not exist.
+async fn unlock(store: &Store, settings: &Settings) -> Result<Option<(Uuid, Keys)>> {
+    let Some((header, stored)) = read_header(store, settings).await? else {
+        return Ok(None);
+    };
     let id = header.id;
     let Some(Secret(passphrase)) = &settings.passphrase else {
         return Ok(Some((id, header.unlock(None)?)));
@@ -122,13 +131,28 @@ impl Repository {
         patience.limit(Self::connect(settings, patience, false)).await
     }
 
+    /// Wraps the master key with the passphrase `new`, unless that opens it already, and opens the repository with it. No
+    /// other object changes.
+    pub async fn change_passphrase(settings: &Settings, new: Secret, patience: Patience) -> Result<Self> {
+        let changed = Settings {
+            passphrase: Some(new.clone()),
+            ..settings.clone()
+        }
+        .normalize()?;
+        let store = Store::connect(&changed, patience).await?;
+        if let Some((header, _)) = read_header(&store, &changed).await?
+            && let Some(file) = with_passphrase(settings, move |old| header.rewrap(old, &new)).await?
+        {
+            store
+                .put(REPOSITORY_FILE, vec![file.into()], Mode::Overwrite)
+                .await?;
+        }
+        Self::open(&changed, patience).await
+    }
+
     async fn connect(settings: &Settings, patience: Patience, may_initialize: bool) -> Result<Self> {
         let settings = settings.clone().normalize()?;
-        let store = Store {
-            backend: store::connect(&settings, patience).await?,
-            patience,
-            progress: Arc::default(),
-        };
+        let store = Store::connect(&settings, patience).await?;
         let mut keys = unlock(&store, &settings).await?;
         if keys.is_none() && may_initialize {
             keys = initialize(&store, &settings).await?;

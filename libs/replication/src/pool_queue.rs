@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use fair::{Backlog as _, Fair, Lanes};
 use limits::Limits;
-pub use limits::{Account, Demand, Limit, Terms, divide};
+pub use limits::{Account, Counts, Demand, Limit, Terms, divide};
 pub use load::Load;
 use load::Meter;
 
@@ -217,6 +217,7 @@ impl<T> PoolQueue<T> {
     /// returns its turn later, with the result of `waiter`.
     //= docs/dev/replication.md#L3
     pub fn submit(&mut self, now: Time, request: Request, waiter: impl FnOnce() -> T) -> Option<Turn> {
+        self.limits.count(&request);
         let holder = self.limits.pass(now, &request, None);
         if holder.is_none() && self.waiting == 0 && self.window.has_room(self.in_flight) {
             return Some(self.begin(now, request, now));
@@ -277,6 +278,11 @@ impl<T> PoolQueue<T> {
     /// Returns the demands on the limits of all tenants, and of the volumes that are in use.
     pub fn demands(&mut self, now: Time) -> Vec<(Account, [Demand; 2])> {
         self.limits.demands(now)
+    }
+
+    /// Returns the I/O of the tenants since the last call.
+    pub fn take_counts(&mut self) -> Counts {
+        std::mem::take(&mut self.limits.counts)
     }
 
     /// Returns when a limit lets the next request pass. The driver should call [`Self::start`] then.

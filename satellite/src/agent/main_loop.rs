@@ -223,6 +223,10 @@ impl Node {
                     status_changed = false;
                     self.storage.probe(request, responses);
                 }
+                Command::Usage(request, responses) => {
+                    status_changed = false;
+                    self.storage.report_usage(request, responses);
+                }
                 Command::Scan(request, responses) => {
                     if let Some(requests) = &self.scan_requests {
                         drop(requests.try_send((request, responses)));

@@ -73,10 +73,12 @@ async fn perform(encoded: &[u8]) -> Response {
                     ..Reply::default()
                 });
             }
-            let repository = if matches!(operation, Operation::Create) {
-                Repository::create(&settings, Patience::Interactive).await?
-            } else {
-                Repository::open(&settings, Patience::Interactive).await?
+            let repository = match &operation {
+                Operation::Create => Repository::create(&settings, Patience::Interactive).await?,
+                Operation::ChangePassphrase(new) => {
+                    Repository::change_passphrase(&settings, new.clone(), Patience::Interactive).await?
+                }
+                _ => Repository::open(&settings, Patience::Interactive).await?,
             };
             tokio::select! {
                 biased;
@@ -106,10 +108,12 @@ async fn execute(repository: &Repository, operation: Operation) -> Response {
         ..Reply::default()
     };
     match operation {
-        Operation::Create | Operation::Open | Operation::Examine => {
+        Operation::Create | Operation::Open | Operation::Examine | Operation::ChangePassphrase(_) => {
             reply.write_error = repository.probe().await?.map(|error| error.to_string());
         }
         Operation::List(query) => reply.listing = repository.list(&query).await?,
+        Operation::Sizes(token) => reply.sizes = Some(repository.sizes(token).await?),
+        Operation::Describe(volumes) => reply.descriptions = repository.descriptions(&volumes).await?,
         Operation::Pin(pins) => repository.pin(&pins).await?,
         Operation::History(query) => reply.history = Some(repository.history(&query).await?),
         Operation::Exchange(request) => reply.sites = Some(Box::pin(repository.exchange(&request)).await?),

@@ -30,7 +30,7 @@ struct Program {
 
 const THIN_TOOLS: &str = "thin-provisioning-tools (on Red Hat systems: device-mapper-persistent-data)";
 
-const PROGRAMS: [Program; 4] = [
+const PROGRAMS: [Program; 5] = [
     Program {
         name: "lvm",
         version_argument: "version",
@@ -48,6 +48,12 @@ const PROGRAMS: [Program; 4] = [
         version_argument: "-V",
         package: THIN_TOOLS,
         loss: Some("backups and resyncs in thin pools read unallocated space"),
+    },
+    Program {
+        name: "thin_dump",
+        version_argument: "-V",
+        package: THIN_TOOLS,
+        loss: Some("the space that tenants use in thin pools is unknown"),
     },
     Program {
         name: "thin_ls",
@@ -278,7 +284,7 @@ mod tests {
                 finding.result
             })
         };
-        assert_eq!(results(false), [Warning; 4]);
-        assert_eq!(results(true), [Failed, Failed, Warning, Warning]);
+        assert_eq!(results(false), [Warning; 5]);
+        assert_eq!(results(true), [Failed, Failed, Warning, Warning, Warning]);
     }
 }

@@ -34,6 +34,7 @@ fn clones_and_restores_keep_the_format() -> anyhow::Result<()> {
             let rekey = Rekey {
                 old_wrapped_key: "first".into(),
                 new_wrapped_key: new.into(),
+                key_name: None,
             };
             cluster.run(client.send(calls::rekey_volume("db1", &rekey)))
         };

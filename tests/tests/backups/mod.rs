@@ -13,6 +13,7 @@ pub(crate) mod filling;
 mod formats;
 mod groups;
 pub(crate) mod incremental;
+mod passphrase;
 mod results;
 mod schedules;
 mod tenants;

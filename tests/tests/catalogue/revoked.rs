@@ -46,6 +46,9 @@ fn grant_access(cluster: &Cluster) -> anyhow::Result<()> {
              remote create taken file://DIR/taken
              remote create given file://DIR/given --passphrase-file DIR/secret
              remote grant taken kept
+             volume create image 4Mi
+             snapshot create image@1
+             snapshot grant image@1 kept
              remote grant given kept
              remote revoke given kept --yes
              remote grant given kept
@@ -71,6 +74,7 @@ fn a_restore_undoes_no_revocation() -> anyhow::Result<()> {
             "token delete leaver",
             "tenant delete gone",
             "remote revoke taken kept",
+            "snapshot revoke image@1 kept",
             "webhook delete chat",
         ] {
             let before: Vec<_> = STORAGE
@@ -99,6 +103,7 @@ fn a_restore_undoes_no_revocation() -> anyhow::Result<()> {
         ensure!(run(cluster, "remote list -o name --token-file DIR/kept")? == "given\n");
         ensure!(run(cluster, "tenant list -o name")? == "kept\n");
         ensure!(run(cluster, "webhook list -o name")?.is_empty());
+        ensure!(run(cluster, "snapshot list --granted -o name")?.is_empty());
         // The passphrase has come back.
         run(cluster, "backup list --remote given").map(drop)
     })

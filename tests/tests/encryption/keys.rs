@@ -69,7 +69,11 @@ fn each_attachment_needs_the_current_key_once() -> anyhow::Result<()> {
             "is not the key of",
         )?;
         cluster.storctl_line(&format!("{} --dry-run", rekey(&old, &new)))?;
+        let before = volume.get()?;
         expect(cluster, &rekey(&old, &new), 0, "clones and backups")?;
+        let after = volume.get()?;
+        ensure!(after.key_name.is_some_and(|name| new.ends_with(&name)));
+        ensure!(before.key_since.is_some() && after.key_since > before.key_since);
         expect(cluster, &rekey(&old, &new), 0, "nothing was changed")?;
         for with_satellite in [false, true] {
             kill_engine(cluster, volume, with_satellite)?;

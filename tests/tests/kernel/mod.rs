@@ -30,5 +30,6 @@ mod thin_snapshots;
 mod thin_sparse;
 mod thin_steps;
 mod thin_upgrade;
+mod thin_usage;
 mod ublk;
 mod xfstests;

@@ -285,3 +285,27 @@ fn deleted_claim_waits_for_its_snapshots_and_then_in_the_trash() -> anyhow::Resu
         },
     )
 }
+
+#[test]
+fn claims_start_from_a_granted_image() -> anyhow::Result<()> {
+    with_mounts("claims_start_from_a_granted_image", |cluster| {
+        let builder = Kubernetes::start(cluster, &tenant("kc1"), 1)?;
+        let user = Kubernetes::start(cluster, &tenant("kc2"), 1)?;
+        let golden = claim(&builder, "pvc-golden", Access::files("ext4"), &[])?;
+        let pod = golden.pod(0, "build")?;
+        fs::write(pod.path.join("release"), "13")?;
+        pod.stop()?;
+        let image = golden.snapshot("snapshot-13")?.snapshot_id;
+        let class = [("image", image.as_str())];
+        expect_error(
+            claim(&user, "pvc-early", Access::files("ext4"), &class),
+            "snapshot grant",
+        )?;
+        cluster.storctl_line(&format!("snapshot grant {image} kc2"))?;
+        expect_error(claim(&user, "pvc-xfs", Access::files("xfs"), &class), "ext4")?;
+        let own = claim(&user, "pvc-own", Access::files("ext4"), &class)?;
+        let pod = own.pod(0, "app")?;
+        ensure!(own.id().starts_with("kc2.") && fs::read_to_string(pod.path.join("release"))? == "13");
+        pod.stop()
+    })
+}

@@ -267,6 +267,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
         "tenant", "token", "oidc", "session", "webhook", "remote grant", "remote revoke", "remote hand-over",
         "controller rotate-authority", "controller resume-access",
     ]),
+    ("the model has no tenants; see the suite `tenants`", &["snapshot grant", "snapshot revoke", "volume give"]),
     ("the step `restore-catalogue` runs them", &["controller restore", "volume adopt"]),
     ("every run has one remote from its start to its end", &["remote create", "remote delete"]),
     ("it needs a job that outlasts a step; see the suite `backups`", &["backup cancel"]),

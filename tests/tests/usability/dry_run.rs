@@ -54,6 +54,7 @@ volume delete a e --snapshots
 volume undelete d
 volume purge d
 volume rename a c
+volume give a t
 volume resize a 8Mi
 volume set a --replicas 3 --protect --property k=v
 volume rekey e --key-file {dir}/key --new-key-file {dir}/file.yaml
@@ -70,6 +71,8 @@ snapshot create a@t b@t
 snapshot restore a@s c
 snapshot delete a@s
 snapshot rollback a@s
+snapshot grant a@s t
+snapshot revoke a@s t
 remote create q file://{dir}/other
 remote set r --bandwidth-limit 50Mi
 remote grant r t

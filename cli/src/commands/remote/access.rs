@@ -129,7 +129,7 @@ fn to_request(key: credentials::AccessKey) -> AccessKey {
     }
 }
 
-fn read_passphrase(path: &Path) -> Result<Secret, Failure> {
+pub(super) fn read_passphrase(path: &Path) -> Result<Secret, Failure> {
     let bytes = read_secret_bytes("--passphrase-file", path)?;
     let passphrase = credentials::passphrase(&bytes).map_err(|error| {
         unusable("passphrase", path, error).help("write the passphrase on its first line")

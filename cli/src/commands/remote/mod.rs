@@ -44,7 +44,7 @@ pub(crate) enum RemoteVerb {
         #[arg(add = completion::remotes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Change how the storage nodes reach a remote; they test the new settings first
+    /// Change the passphrase of a remote, or how the storage nodes reach it; they test the new settings first
     Set(Box<SetArgs>),
     /// Allow tenants to use a remote; each sees only its own backups
     Grant(TenantArgs),
@@ -97,6 +97,9 @@ pub(crate) struct SetArgs {
     /// File with the new S3 access key
     #[arg(long, group = "change", value_name = "FILE", value_hint = ValueHint::FilePath)]
     credentials_file: Option<PathBuf>,
+    /// File with a new passphrase for all backups; nothing is uploaded again
+    #[arg(long, group = "change", value_name = "FILE", value_hint = ValueHint::FilePath)]
+    passphrase_file: Option<PathBuf>,
     /// CA bundle for the certificate of the endpoint
     #[arg(long, group = "change", value_name = "FILE", value_hint = ValueHint::FilePath)]
     endpoint_ca_file: Option<PathBuf>,
@@ -147,6 +150,11 @@ pub(crate) async fn run(context: &Context, verb: RemoteVerb) -> Result<(), Failu
             change = args.settings.fill(change)?;
             let (key_file, ca_file) = (args.credentials_file.as_deref(), args.endpoint_ca_file.as_deref());
             change.credentials = key_file.map(access::read_credentials).transpose()?;
+            change.passphrase = args
+                .passphrase_file
+                .as_deref()
+                .map(access::read_passphrase)
+                .transpose()?;
             let certificates = ca_file.map(access::read_certificates).transpose()?;
             change.ca_certificates = certificates.or_else(|| args.no_endpoint_ca.then(String::new));
             change.proxy = access::read_proxy(args.proxy.as_deref(), args.proxy_file.as_deref())?;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use stor_api::objects::{Volume, VolumeState};
+use stor_api::objects::{RestoreSpec, Volume, VolumeState};
 use stor_api::{calls, size};
 use stor_encryption::DataKey;
 
@@ -36,7 +36,7 @@ pub(crate) struct CreateArgs {
     /// Create the volume from a snapshot, on the nodes that hold the snapshot; instant where the pool can
     /// share blocks
     #[arg(long, value_name = "VOLUME@NAME", add = completion::snapshots(), value_parser = snapshot_name::existing,
-        conflicts_with_all = ["from_volume", "near", "sector_size", "checksums", "tenant"])]
+        conflicts_with_all = ["from_volume", "near", "sector_size", "checksums"])]
     from_snapshot: Option<Name>,
     /// Create the volume as a clone of another volume's current contents
     #[arg(long, value_name = "VOLUME", add = completion::volumes(), value_parser = parse::existing,
@@ -52,6 +52,9 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "FILE", requires = "encrypt", value_hint = clap::ValueHint::FilePath,
         conflicts_with_all = ["from_snapshot", "from_volume"])]
     key_file: Option<PathBuf>,
+    /// What `volume describe` calls the key [default: the name of the file]
+    #[arg(long, value_name = "TEXT", requires = "encrypt")]
+    key_name: Option<String>,
     #[command(flatten)]
     if_exists: IfExists,
 }
@@ -70,11 +73,14 @@ pub(crate) async fn check_existing(
 pub(crate) async fn restore_snapshot(
     context: &Context,
     (from, is_group): (Name, bool),
-    name: String,
+    (name, tenant): (String, Option<String>),
     args: CopyArgs,
 ) -> Result<(), Failure> {
     let existing = check_existing(context, &name, args.if_exists.of_copy()).await?;
-    let spec = args.request(name)?;
+    let spec = RestoreSpec {
+        tenant,
+        ..args.request(name)?
+    };
     let (call, source) = if is_group {
         let call = calls::restore_group(&from.volume, &from.name, &spec);
         (call.returning(), format!("the group of {from}"))
@@ -107,7 +113,8 @@ pub(super) async fn create(context: &Context, args: CreateArgs) -> Result<(), Fa
     };
     let requested = match (args.from_snapshot, args.from_volume, size) {
         (Some(from), ..) => {
-            return restore_snapshot(context, (from, false), args.name, copy(args.placement.rules)).await;
+            let new = (args.name, args.placement.tenant());
+            return restore_snapshot(context, (from, false), new, copy(args.placement.rules)).await;
         }
         (_, Some(source), _) => {
             return clone::clone(context, &source, args.name, copy(args.placement.rules)).await;
@@ -118,6 +125,7 @@ pub(super) async fn create(context: &Context, args: CreateArgs) -> Result<(), Fa
     let key_file = args.key_file.as_deref().map(KeyFile::read).transpose()?;
     if let Some(key_file) = &key_file {
         spec.wrapped_key = Some(key_file.wrap(&DataKey::generate()?)?);
+        spec.key_name = key_file.name(args.key_name);
     }
     if let Some(requested) = requested.rounded_from {
         context.out.remark(&format!(

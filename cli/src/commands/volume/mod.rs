@@ -84,6 +84,18 @@ pub(crate) enum VolumeVerb {
         #[arg(value_parser = parse::volume_name)]
         new: String,
     },
+    /// Give a detached volume and its snapshots to another tenant; its backups stay with the previous one
+    Give {
+        /// Volume name
+        #[arg(value_name = "VOLUME", add = completion::volumes(), value_parser = parse::existing)]
+        volume: String,
+        /// The new tenant
+        #[arg(add = completion::tenants(), value_parser = parse::existing)]
+        tenant: String,
+        /// New name [default: its name, with the new tenant's prefix in place of the previous one's]
+        #[arg(long, value_parser = parse::volume_name)]
+        name: Option<String>,
+    },
     /// Increase the size of a volume; the volume may be in use
     Resize {
         /// Volume name
@@ -139,6 +151,16 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
             context
                 .out
                 .object(&volume, |_| format!("volume {name} renamed to {new}\n"))
+        }
+        VolumeVerb::Give { volume, tenant, name } => {
+            let owner = stor_api::objects::NewOwner { tenant, name };
+            let given = context.send(calls::give_volume(&volume, &owner)).await?;
+            context.out.object(&given, |given| {
+                format!(
+                    "volume {volume} belongs to tenant {}, as {}\n",
+                    owner.tenant, given.name
+                )
+            })
         }
         VolumeVerb::Set(args) => set::set(context, args).await,
         VolumeVerb::Rekey(args) => rekey::rekey(context, args).await,

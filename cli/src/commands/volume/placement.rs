@@ -46,6 +46,10 @@ impl PlacementArgs {
         self.rules.other_than(present).or(self.own.other_than(present))
     }
 
+    pub(super) fn tenant(&self) -> Option<String> {
+        self.own.get("tenant")?.as_str().map(str::to_owned)
+    }
+
     /// The request for a volume with these options.
     pub(super) fn request(self, name: String, size_bytes: u64) -> Result<VolumeSpec, Failure> {
         let near = parse::properties(self.near)?;

@@ -29,11 +29,15 @@ pub(crate) struct RekeyArgs {
     /// File with the new passphrase or key
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     new_key_file: PathBuf,
+    /// What `volume describe` calls the new key [default: the name of the file]
+    #[arg(long, value_name = "TEXT")]
+    key_name: Option<String>,
 }
 
 pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Failure> {
     let (old, new) = (KeyFile::read(&args.key_file)?, KeyFile::read(&args.new_key_file)?);
-    let keys = (&old, &new);
+    let key_name = new.name(args.key_name);
+    let keys = (&old, &new, key_name.as_deref());
     if let Some(name) = &args.name {
         rekey_one(context, name, keys).await?;
         context.out.remark("nodes need the new key at the next attach; keep the old one for existing clones and backups, which keep the key that they were made with");
@@ -78,7 +82,11 @@ pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Fail
         .await
 }
 
-async fn rekey_one(context: &Context, name: &str, (old, new): (&KeyFile, &KeyFile)) -> Result<(), Failure> {
+async fn rekey_one(
+    context: &Context,
+    name: &str,
+    (old, new, key_name): (&KeyFile, &KeyFile, Option<&str>),
+) -> Result<(), Failure> {
     let object = format!("volume {name}");
     let current = context.client.volume(name).await?.wrapped_key;
     match new.open(&object, current.as_deref()) {
@@ -95,6 +103,7 @@ async fn rekey_one(context: &Context, name: &str, (old, new): (&KeyFile, &KeyFil
     let rekey = Rekey {
         old_wrapped_key: current.unwrap_or_default(),
         new_wrapped_key: wrapped,
+        key_name: key_name.map(str::to_owned),
     };
     context.send(calls::rekey_volume(name, &rekey)).await?;
     context.out.done(

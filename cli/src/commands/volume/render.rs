@@ -105,6 +105,11 @@ pub(super) fn describe(volume: &Volume) -> String {
         .field("Sector size", volume.sector_size.to_string())
         .field("Checksums", volume.checksums.to_string())
         .optional("Encryption", if volume.encrypted { "AES-256-XTS" } else { "" })
+        .optional("Key", volume.key_name.as_deref().unwrap_or_default())
+        .optional(
+            "Key since",
+            &volume.key_since.as_deref().map_or_default(short_time),
+        )
         .optional(
             "Protected",
             if volume.protected {
@@ -116,6 +121,10 @@ pub(super) fn describe(volume: &Volume) -> String {
         .field("State", Cell::state(&volume.state))
         .optional("Reason", &volume.reason)
         .optional("Tenant", volume.tenant.as_deref().unwrap_or_default())
+        .optional(
+            "Tenant's I/O total",
+            &limits(volume.tenant_limits).unwrap_or_default(),
+        )
         .optional("Class", volume.class.as_deref().unwrap_or_default())
         .optional("Differs from class in", &volume.outdated_rules.join(", "))
         .optional("Exported by target", volume.target.as_deref().unwrap_or_default())
@@ -399,6 +408,9 @@ mod tests {
             sector_size: 4096,
             encrypted: false,
             wrapped_key: None,
+            key_name: None,
+            key_since: None,
+            tenant_limits: stor_api::objects::Limits::default(),
             open_on: Vec::new(),
             idle_on: Vec::new(),
             offline_running: Vec::new(),

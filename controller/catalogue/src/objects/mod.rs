@@ -35,5 +35,6 @@ pub mod source_network;
 pub mod target;
 pub mod tenant;
 pub mod transfer;
+pub mod usage;
 pub mod volume;
 pub mod webhook;

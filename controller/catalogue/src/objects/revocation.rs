@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 
 use sqlx::SqliteConnection;
 use stor_api::objects::{GroupMapping, Secret};
+use stor_replication::ids::SnapshotId;
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Loading, query, statements};
 use crate::objects::target::{self, TargetPhase};
-use crate::objects::{api_token, login, recovery, remote, tenant, webhook};
+use crate::objects::{api_token, login, recovery, remote, snapshot, tenant, webhook};
 use crate::outcome::Outcome;
 
 /// Maximum number of revocations that are remembered. Each adds 32 bytes to the list that every node gets.
@@ -37,6 +38,7 @@ pub(crate) enum Grant {
     Token(String),
     Tenant(String),
     Remote { remote: String, tenant: String },
+    Snapshot { id: SnapshotId, tenant: String },
     Initiator { target: String, name: String },
     InitiatorSecret { target: String, name: String },
     Mapping(GroupMapping),
@@ -81,6 +83,14 @@ pub(crate) fn grants(conn: &mut SqliteConnection) -> Loading<'_, Grants> {
                     tenant: tenant.clone(),
                 };
                 add(&["remote", &spec.name, tenant], grant);
+            }
+        }
+        for (id, tenants) in snapshot::grants(conn).await? {
+            for tenant in tenants {
+                add(
+                    &["snapshot", &id.to_string(), &tenant.clone()],
+                    Grant::Snapshot { id, tenant },
+                );
             }
         }
         let targets = target::targets(conn).await?.into_iter();
@@ -172,6 +182,10 @@ impl Apply<'_> {
             Grant::Remote { remote, tenant } => {
                 self.revoke_remotes(tenant, Some(remote)).await?;
                 format!("the grant of remote {remote} to tenant {tenant}")
+            }
+            Grant::Snapshot { id, tenant } => {
+                self.run(snapshot::REVOKE_SNAPSHOTS, (tenant, id)).await?;
+                format!("the grant of the snapshot with the ID {id} to tenant {tenant}")
             }
             Grant::Initiator { target, name } => {
                 self.lock_out_initiator(target, name, true).await?;

@@ -16,6 +16,7 @@ use crate::feature_version::GRANTED_ACCESS;
 use crate::objects::enrollment::DELETE_TENANT_JOIN_TOKENS;
 use crate::objects::expendable::Part;
 use crate::objects::node::Node;
+use crate::objects::snapshot::REVOKE_SNAPSHOTS;
 use crate::objects::volume::{Placement, RateLimits, Volume, describe_limits};
 use crate::outcome::{Kind, Object, Outcome};
 
@@ -345,6 +346,7 @@ impl Apply<'_> {
         self.unmap(|mapping| mapping.tenant.as_deref() == Some(name))
             .await?;
         self.revoke_remotes(name, None).await?;
+        self.run(REVOKE_SNAPSHOTS, (name, None::<&str>)).await?;
         if self.feature_version >= GRANTED_ACCESS {
             self.run(DELETE_TENANT_JOBS, name).await?;
         }

@@ -56,6 +56,7 @@ mod snapshots;
 mod source_networks;
 mod targets;
 mod trash;
+mod usage;
 mod view;
 mod volume_settings;
 

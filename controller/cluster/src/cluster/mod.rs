@@ -24,7 +24,7 @@ pub use followers::Followers;
 pub use grpc::https;
 pub(crate) use grpc::{error_status, is_not_leader, not_leader};
 pub(crate) use liveness::{Liveness, ProbeResult};
-pub(crate) use request::RequestError;
+pub(crate) use request::{Request, RequestError};
 pub use sessions::Sessions;
 pub(crate) use sessions::{Claim, Outgoing};
 pub use triage::Triage;

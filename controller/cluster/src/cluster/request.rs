@@ -5,7 +5,7 @@ use std::time::Duration;
 use stor_proto::satellite::from_controller::Kind;
 use stor_proto::satellite::{
     ChangedBlocks, CheckRequest, CheckResponse, ChunkRequest, ChunkResponse, FindChangedBlocks, ProbeRequest,
-    ProbeResponse, RemoteRequest, RemoteResponse, ScanRequest, ScanResponse,
+    ProbeResponse, RemoteRequest, RemoteResponse, ScanRequest, ScanResponse, UsageRequest, UsageResponse,
 };
 
 use super::pending::Pending;
@@ -62,6 +62,7 @@ pub(crate) struct Requests {
     probes: Pending<ProbeResponse>,
     chunks: Pending<ChunkResponse>,
     scans: Pending<ScanResponse>,
+    usage: Pending<UsageResponse>,
 }
 
 impl Request for FindChangedBlocks {
@@ -141,5 +142,18 @@ impl Request for ChunkRequest {
 
     fn pending(all: &Requests) -> &Pending<ChunkResponse> {
         &all.chunks
+    }
+}
+
+impl Request for UsageRequest {
+    type Response = UsageResponse;
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(10));
+
+    fn into_message(self, id: u64) -> Kind {
+        Kind::UsageRequest(Self { id, ..self })
+    }
+
+    fn pending(all: &Requests) -> &Pending<UsageResponse> {
+        &all.usage
     }
 }

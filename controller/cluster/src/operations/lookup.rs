@@ -51,6 +51,35 @@ pub async fn require_snapshot(view: &mut ReadView, volume: &str, name: &str) -> 
     found.ok_or_else(|| OperationError::not_found(Kind::Snapshot, &format!("{volume}@{name}")))
 }
 
+/// Loads the snapshot `volume@name` from which a volume of `tenant` is to be created. By default, that is the caller's
+/// tenant, or else the snapshot's. Also returns the tenant.
+pub async fn require_source(
+    view: &mut ReadView,
+    (volume, name): (&str, &str),
+    tenant: Option<&String>,
+) -> Result<(snapshot::Snapshot, Option<String>)> {
+    if !view.may_see(tenant) && tenant.is_some() {
+        return Err(OperationError::invalid(
+            "a tenant cannot create a volume for another tenant; omit the tenant",
+        ));
+    }
+    let tenant = tenant.map(String::as_str).or(view.tenant()).map(str::to_owned);
+    if let Some(found) = snapshot::snapshot_named(view.rows(), volume, name).await?
+        && snapshot::is_granted(view.rows(), found.id, tenant.as_deref()).await?
+    {
+        return Ok((found, tenant));
+    }
+    let own = require_snapshot(view, volume, name).await?;
+    match tenant {
+        Some(tenant) if own.tenant.as_ref() != Some(&tenant) => Err(OperationError::state(
+            format!("snapshot {volume}@{name} is not granted to tenant {tenant}"),
+            "",
+            format!("run `storctl snapshot grant {volume}@{name} {tenant}`"),
+        )),
+        _ => Ok((own.clone(), own.tenant)),
+    }
+}
+
 /// Loads the class that a spec names, if it names one.
 pub async fn class_of(view: &mut ReadView, spec: &StoredVolumeSpec) -> Result<Option<StoredClassSpec>> {
     let Some(class) = &spec.class else {

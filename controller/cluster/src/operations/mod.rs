@@ -20,6 +20,7 @@ pub mod replicas;
 pub mod snapshots;
 pub mod target;
 pub mod transfer;
+pub mod usage;
 pub mod volumes;
 pub mod webhook;
 

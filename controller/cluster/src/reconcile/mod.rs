@@ -51,6 +51,7 @@ mod transfers;
 mod trash;
 mod trash_space;
 mod unfinished;
+mod usage;
 mod waits;
 mod webhooks;
 
@@ -115,6 +116,9 @@ fn lanes(cluster: &Cluster) -> Vec<Lane> {
         vec![Box::new(targets::Targets::default())],
         // The requests of clients wait for these.
         vec![Box::new(shares::LimitShares)],
+        // A node may hang, and a remote takes minutes to list.
+        vec![Box::new(usage::PoolUsage::new(cluster))],
+        vec![Box::new(usage::BackupUsage::new(cluster))],
         // A follower may hang.
         vec![Box::new(reachability::Reachability::default())],
     ]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stor_catalogue::node::{self, NodeKind};
-use stor_decisions::shares::shares;
+use stor_decisions::shares::{has_demands, shares};
 use stor_proto::satellite::from_controller::Kind;
 
 use super::{Pass, Task, Trigger};
@@ -29,7 +29,7 @@ impl Task for LimitShares {
 
     fn pass<'a>(&'a mut self, cluster: &'a Arc<Cluster>) -> Pass<'a> {
         Box::pin(async move {
-            if shares(&cluster.observed.snapshot(), |_| true).is_empty() {
+            if !has_demands(&cluster.observed.snapshot()) {
                 return Ok(Vec::new());
             }
             let mut view = cluster.local_read_view().await?;

@@ -379,17 +379,10 @@ fn replicas<'a>(node: &'a str, volume: &'a Volume) -> impl Iterator<Item = proto
 }
 
 fn terms(volume: &Volume) -> Option<proto::Terms> {
-    let tenant = volume.spec.tenant.clone().unwrap_or_default();
-    // Only the nodes of such a volume are told when its in-sync set changes.
-    if !volume.is_capped() {
-        return (!tenant.is_empty()).then(|| proto::Terms {
-            tenant,
-            ..Default::default()
-        });
-    }
     let copies = volume.row.in_sync().count();
-    Some(proto::Terms {
-        tenant,
+    // Only the nodes of such a volume are told when its in-sync set changes.
+    volume.is_metered().then(|| proto::Terms {
+        tenant: volume.spec.tenant.clone().unwrap_or_default(),
         total_iops: volume.tenant_total.requests.unwrap_or(0),
         total_bytes_per_second: volume.tenant_total.bytes.unwrap_or(0),
         ceiling_iops: volume.ceiling.requests.unwrap_or(0),

@@ -38,7 +38,7 @@ use stor_proto::Features;
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
     CheckRequest, ChunkRequest, FindChangedBlocks, FromController, FromSatellite, ProbeRequest,
-    RemoteRequest, ScanRequest, Welcome, from_controller, from_satellite,
+    RemoteRequest, ScanRequest, UsageRequest, Welcome, from_controller, from_satellite,
 };
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -335,48 +335,25 @@ impl<'a> Session<'a> {
                 liveness.record_response(changed.id & !PROBE_FLAG);
                 Ok(())
             }
-            Some(from_satellite::Kind::ChangedBlocks(changed)) => {
-                self.cluster
-                    .sessions
-                    .complete::<FindChangedBlocks>(self.node, changed.id, changed);
-                Ok(())
-            }
-            Some(from_satellite::Kind::RemoteResponse(response)) => {
-                self.cluster
-                    .sessions
-                    .complete::<RemoteRequest>(self.node, response.id, response);
-                Ok(())
-            }
-            Some(from_satellite::Kind::CheckResponse(response)) => {
-                self.cluster
-                    .sessions
-                    .complete::<CheckRequest>(self.node, response.id, response);
-                Ok(())
-            }
-            Some(from_satellite::Kind::ProbeResponse(response)) => {
-                self.cluster
-                    .sessions
-                    .complete::<ProbeRequest>(self.node, response.id, response);
-                Ok(())
-            }
-            Some(from_satellite::Kind::ScanResponse(response)) => {
-                self.cluster
-                    .sessions
-                    .complete::<ScanRequest>(self.node, response.id, response);
-                Ok(())
-            }
-            Some(from_satellite::Kind::ChunkResponse(response)) => {
-                self.cluster
-                    .sessions
-                    .complete::<ChunkRequest>(self.node, response.id, response);
-                Ok(())
-            }
+            Some(from_satellite::Kind::ChangedBlocks(one)) => self.complete::<FindChangedBlocks>(one.id, one),
+            Some(from_satellite::Kind::RemoteResponse(one)) => self.complete::<RemoteRequest>(one.id, one),
+            Some(from_satellite::Kind::CheckResponse(one)) => self.complete::<CheckRequest>(one.id, one),
+            Some(from_satellite::Kind::ProbeResponse(one)) => self.complete::<ProbeRequest>(one.id, one),
+            Some(from_satellite::Kind::ScanResponse(one)) => self.complete::<ScanRequest>(one.id, one),
+            Some(from_satellite::Kind::UsageResponse(one)) => self.complete::<UsageRequest>(one.id, one),
+            Some(from_satellite::Kind::ChunkResponse(one)) => self.complete::<ChunkRequest>(one.id, one),
             Some(from_satellite::Kind::Hello(_)) => {
                 Err(Status::invalid_argument("unexpected second hello message"))
             }
             // An unknown message from a newer satellite.
             None => Ok(()),
         }
+    }
+
+    #[expect(clippy::unnecessary_wraps, reason = "it ends an arm of the dispatch")]
+    fn complete<R: crate::cluster::Request>(&self, id: u64, response: R::Response) -> Result<(), Status> {
+        self.cluster.sessions.complete::<R>(self.node, id, response);
+        Ok(())
     }
 }
 

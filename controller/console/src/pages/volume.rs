@@ -238,7 +238,10 @@ fn details(volume: &Volume) -> Markup {
             "Encryption",
             html! {
                 @if volume.encrypted {
-                    "AES-256-XTS. Change the key with " code { "storctl volume rekey" }
+                    "AES-256-XTS"
+                    @if let Some(name) = &volume.key_name { ", with the key " (name) }
+                    @if let Some(since) = &volume.key_since { ", since " (widgets::time(since)) }
+                    ". Change the key with " code { "storctl volume rekey" }
                     ", because a controller must never see a key."
                 } @else { "None" }
             },

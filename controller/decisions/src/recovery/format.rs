@@ -67,6 +67,7 @@ impl AdoptionPlan {
         self.adoption.format = VolumeFormat {
             sector_size: Some(size).filter(|size| *size != DEFAULT_SECTOR_SIZE),
             wrapped_key: (!key.is_empty()).then(|| key.to_owned()),
+            ..VolumeFormat::default()
         };
         Ok(())
     }

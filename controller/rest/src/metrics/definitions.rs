@@ -61,6 +61,21 @@ metrics! {
 
     // On `/api/v1/metrics`.
     TENANT_NODE_ONLINE: GAUGE "stor_tenant_node_online" "1 if the satellite of a tenant's node is online.";
+    TENANT_PROVISIONED: GAUGE "stor_tenant_provisioned_bytes" "Size of the tenant's volumes in a class and namespace.";
+    TENANT_USED: GAUGE "stor_tenant_used_bytes" "Space of their data on all replicas. A shared block counts once.";
+    TENANT_SNAPSHOT_BYTES: GAUGE "stor_tenant_snapshot_bytes" "Further space that only their snapshots take.";
+    TENANT_BACKUP_BYTES: GAUGE "stor_tenant_backup_bytes" "Space of their backups in the remotes.";
+    TENANT_READS: COUNTER "stor_tenant_reads_total" "Read requests in this month.";
+    TENANT_READ_BYTES: COUNTER "stor_tenant_read_bytes_total" "Bytes read in this month.";
+    TENANT_WRITES: COUNTER "stor_tenant_writes_total" "Write requests in this month.";
+    TENANT_WRITTEN_BYTES: COUNTER "stor_tenant_written_bytes_total" "Bytes written in this month.";
+    TENANT_VOLUMES: GAUGE "stor_tenant_volumes" "Number of the tenant's volumes.";
+    TENANT_SNAPSHOTS: GAUGE "stor_tenant_snapshots" "Number of its snapshots.";
+    TENANT_QUOTA_BYTES: GAUGE "stor_tenant_quota_bytes" "Quota for the size of its volumes.";
+    TENANT_QUOTA_VOLUMES: GAUGE "stor_tenant_quota_volumes" "Quota for the number of its volumes.";
+    TENANT_QUOTA_SNAPSHOTS: GAUGE "stor_tenant_quota_snapshots" "Quota for the number of its snapshots.";
+    TENANT_LIMIT_IOPS: GAUGE "stor_tenant_limit_requests_per_second" "Limit on the sum of its reads and writes.";
+    TENANT_LIMIT_BYTES: GAUGE "stor_tenant_limit_bytes_per_second" "Limit on the sum of its bandwidth.";
     SIZE: GAUGE "stor_volume_size_bytes" "Size of the volume.";
     ALLOCATED: GAUGE "stor_volume_allocated_bytes" "Space allocated by all replicas of the volume together.";
     VOLUME_REPLICAS: GAUGE "stor_volume_replicas" "Number of replicas.";

@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 mod definitions;
 mod io;
 mod page;
+mod tenants;
 #[cfg(test)]
 mod tests;
 pub(crate) mod volumes;

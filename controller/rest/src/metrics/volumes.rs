@@ -1,4 +1,4 @@
-//! The authenticated page, `/api/v1/metrics`: the volumes and tenant nodes that the caller may see.
+//! The authenticated page, `/api/v1/metrics`: the volumes, tenants and tenant nodes that the caller may see.
 
 use jiff::Timestamp;
 use stor_api::objects::{Counters, Fill, Mirror, MirrorState, ReplicaState, Volume};
@@ -88,9 +88,10 @@ pub(crate) async fn page(ctx: &Context) -> Result<String, Failure> {
     let coverage = Coverage::load(&mut view, ctx.tenant(), &rows).await?;
     let mut mirrors = mirror::summaries(&mut view).await?;
     mirrors.retain(|one| view.may_see(one.tenant.as_ref()));
+    let mut page = Page::default();
+    super::tenants::add_tenants(&mut page, &mut view).await?;
     let observed = view.end();
 
-    let mut page = Page::default();
     let online = nodes.iter().filter_map(|row| {
         let labels = vec![("node", row.name.as_str()), ("tenant", row.tenant.as_deref()?)];
         Some((labels, u64::from(observed.online(&row.name))))

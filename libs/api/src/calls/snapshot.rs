@@ -2,7 +2,8 @@
 
 use super::{Call, delete, patch, post};
 use crate::objects::{
-    Page, RestoreSpec, Schedule, ScheduleChange, ScheduleRun, ScheduleSpec, Snapshot, SnapshotsSpec, Volume,
+    Image, ImageChange, Page, RestoreSpec, Schedule, ScheduleChange, ScheduleRun, ScheduleSpec, Snapshot,
+    SnapshotsSpec, Volume,
 };
 
 calls! {
@@ -10,6 +11,8 @@ calls! {
     create_snapshots(spec: &SnapshotsSpec) -> Page<Snapshot> = post(&["snapshots"]).body(spec);
     /// Starts to delete a snapshot. The deletion is complete when the snapshot is no longer found.
     delete_snapshot(volume: &str, name: &str) = delete(&["snapshots", volume, name]);
+    /// Grants a snapshot to tenants, or revokes that.
+    change_image(volume: &str, name: &str, change: &ImageChange) -> Image = patch(&["images", volume, name]).body(change);
     /// Creates a volume from a snapshot. It is in state `creating` until its first replicas exist.
     restore(volume: &str, name: &str, spec: &RestoreSpec) -> Volume =
         post(&["snapshots", volume, name, "restore"]).body(spec);

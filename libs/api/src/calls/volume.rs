@@ -38,6 +38,8 @@ calls! {
     /// Renames a detached volume.
     rename_volume(volume: &str, name: &str) -> Volume =
         post(&["volumes", volume, "rename"]).body(&VolumeName::new(Some(name)));
+    /// Gives a detached volume and its snapshots to another tenant.
+    give_volume(volume: &str, owner: &crate::objects::NewOwner) -> Volume = post(&["volumes", volume, "give"]).body(owner);
     /// Sets or lifts the protection of a volume against deletion and rollback.
     set_protected(name: &str, protected: bool) -> Volume =
         post(&["volumes", name, if protected { "protect" } else { "unprotect" }]);

@@ -80,6 +80,9 @@ pub struct RemoteSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RemoteChange {
+    /// A new passphrase for all backups. Nothing is uploaded again. If another cluster has changed it already, it is only stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passphrase: Option<Secret>,
     /// A new access key. The storage nodes test it first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<AccessKey>,

@@ -68,6 +68,40 @@ pub struct RestoreSpec {
     /// change them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub properties: BTreeMap<String, String>,
+    /// The tenant of the new volume. The snapshot must belong or be granted to it. A clone and the restore of a backup
+    /// reject it. Default: the tenant of the caller's token, or else that of the snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+}
+
+/// A snapshot that is granted to tenants, so that they can create volumes from it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Image {
+    /// Volume name.
+    pub volume: String,
+    /// Snapshot name.
+    pub name: String,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// When the snapshot was requested.
+    pub created: String,
+    /// The file system that its volume's claim had, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_system: Option<String>,
+    /// The tenants. A tenant sees only itself.
+    pub tenants: Vec<String>,
+}
+
+/// Request to change the tenants that may create volumes from a snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImageChange {
+    /// Tenants that may use the snapshot from now on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub grant: Vec<String>,
+    /// Tenants that may no longer use it. The volumes that they have created stay.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub revoke: Vec<String>,
 }
 
 /// One page of the allocated extents of a snapshot, or of the extents that differ from an earlier snapshot.

@@ -106,3 +106,14 @@ impl Tenant {
         }
     }
 }
+
+/// Request to give a volume to another tenant.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewOwner {
+    /// The new tenant.
+    pub tenant: String,
+    /// The new name of the volume. Default: its name, with the new tenant's prefix in place of the previous one's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+}

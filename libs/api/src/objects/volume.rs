@@ -57,6 +57,9 @@ pub struct VolumeSpec {
     /// Encrypts the volume: its data key, wrapped by the client. A repeated request keeps the first one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrapped_key: Option<String>,
+    /// What the client calls the key that it wrapped with. It is only shown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_name: Option<String>,
     /// Places the replicas only on these nodes, at most 4096. A name of no storage node has no effect. Applies
     /// only at creation and is not stored with the volume. Default: any node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -339,6 +342,15 @@ pub struct Volume {
     /// The data key, wrapped with a key that the cluster does not have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrapped_key: Option<String>,
+    /// What the client called that key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_name: Option<String>,
+    /// Since when the volume has that key, if that is known. A clone has the time of its source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_since: Option<String>,
+    /// The limit on the sum of the I/O of all volumes of its tenant.
+    #[serde(default, skip_serializing_if = "Limits::is_unlimited")]
+    pub tenant_limits: Limits,
     /// The attached, online nodes on which the device is open. Nodes report the use of a device only if the
     /// volume has the property `stor/drbd-name`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -459,6 +471,9 @@ pub struct Rekey {
     pub old_wrapped_key: String,
     /// The new wrapped key.
     pub new_wrapped_key: String,
+    /// What the client calls the new key. It is only shown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_name: Option<String>,
 }
 
 /// Request to adopt a volume from its replicas.

@@ -41,6 +41,27 @@ fn damaged() -> Error {
 }
 
 impl Encryption {
+    fn wrap(master: Vec<u8>, passphrase: &Secret) -> Result<Self> {
+        let mut encryption = Self {
+            kdf: KDF.to_owned(),
+            memory_kib: MEMORY_KIB,
+            iterations: ITERATIONS,
+            salt: hex::encode(keys::random::<16>()?),
+            wrapped_key: String::new(),
+        };
+        encryption.wrapped_key = hex::encode(keys::encrypt(&encryption.wrapping_key(passphrase)?, master)?);
+        Ok(encryption)
+    }
+
+    fn master_key(&self, passphrase: &Secret) -> Result<Vec<u8>> {
+        let wrapped = hex::decode(&self.wrapped_key).map_err(|_| damaged())?;
+        keys::decrypt(&self.wrapping_key(passphrase)?, wrapped).ok_or_else(|| {
+            Error::new(ErrorKind::Passphrase, "the passphrase is wrong").with_remedy(
+                "if it was changed, give a remote the new one with `storctl remote set --passphrase-file`",
+            )
+        })
+    }
+
     fn wrapping_key(&self, passphrase: &Secret) -> Result<[u8; 32]> {
         let params = Params::new(self.memory_kib, self.iterations, 1, None).map_err(|_| damaged())?;
         let salt = hex::decode(&self.salt).map_err(|_| damaged())?;
@@ -63,15 +84,7 @@ impl Header {
         let mut keys = Keys::Plain;
         if let Some(passphrase) = passphrase {
             let master = keys::random::<32>()?;
-            let encryption = header.encryption.insert(Encryption {
-                kdf: KDF.to_owned(),
-                memory_kib: MEMORY_KIB,
-                iterations: ITERATIONS,
-                salt: hex::encode(keys::random::<16>()?),
-                wrapped_key: String::new(),
-            });
-            let wrapped = keys::encrypt(&encryption.wrapping_key(passphrase)?, master.to_vec())?;
-            encryption.wrapped_key = hex::encode(wrapped);
+            header.encryption = Some(Encryption::wrap(master.to_vec(), passphrase)?);
             keys = Keys::derive(&master);
         }
         Ok((serde_json::to_vec_pretty(&header).map_err(Error::local)?, keys))
@@ -112,13 +125,24 @@ impl Header {
             (Some(_), None) => Err(refused(
                 "the repository is encrypted, but no passphrase was given",
             )),
-            (Some(encryption), Some(passphrase)) => {
-                let wrapped = hex::decode(&encryption.wrapped_key).map_err(|_| damaged())?;
-                let master = keys::decrypt(&encryption.wrapping_key(passphrase)?, wrapped);
-                Ok(Keys::derive(
-                    &master.ok_or_else(|| refused("the passphrase is wrong"))?,
-                ))
-            }
+            (Some(encryption), Some(passphrase)) => Ok(Keys::derive(&encryption.master_key(passphrase)?)),
         }
+    }
+
+    /// Returns the file with the same master key under the passphrase `new`, or `None` if it has that passphrase.
+    pub(crate) fn rewrap(mut self, old: Option<&Secret>, new: &Secret) -> Result<Option<Vec<u8>>> {
+        let Some(encryption) = &self.encryption else {
+            return Err(
+                Error::new(ErrorKind::Passphrase, "the repository is not encrypted")
+                    .with_remedy("create a remote at a new location for encrypted backups"),
+            );
+        };
+        let master = match (encryption.master_key(new), old) {
+            (Ok(_), _) => return Ok(None),
+            (Err(_), Some(old)) => encryption.master_key(old)?,
+            (Err(wrong), None) => return Err(wrong),
+        };
+        self.encryption = Some(Encryption::wrap(master, new)?);
+        serde_json::to_vec_pretty(&self).map(Some).map_err(Error::local)
     }
 }

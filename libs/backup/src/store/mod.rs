@@ -144,6 +144,15 @@ pub(crate) struct Store {
 }
 
 impl Store {
+    pub(crate) async fn connect(settings: &Settings, patience: Patience) -> Result<Self> {
+        let (backend, progress) = (connect(settings, patience).await?, Arc::default());
+        Ok(Self {
+            backend,
+            patience,
+            progress,
+        })
+    }
+
     async fn request<T>(&self, request: BoxFuture<'_, Result<T>>) -> Result<T> {
         let result = self.patience.limit(request).await;
         self.progress.tick();

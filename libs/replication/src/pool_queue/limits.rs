@@ -57,6 +57,9 @@ pub struct Demand {
     pub is_held: bool,
 }
 
+/// The requests and the bytes that each volume of a tenant has read, and those that it has written.
+pub type Counts = BTreeMap<(VolumeId, Arc<str>), [[f64; 2]; 2]>;
+
 /// The requests or the bytes of one account.
 #[derive(Debug, Default)]
 struct Bucket {
@@ -171,6 +174,7 @@ pub(super) struct Limits<T> {
     hurried: BTreeMap<VolumeId, Time>,
     /// The requests that have passed all their limits after a wait.
     pub(super) released: VecDeque<Waiting<T>>,
+    pub(super) counts: Counts,
 }
 
 impl<T> Limits<T> {
@@ -181,6 +185,7 @@ impl<T> Limits<T> {
             holding: BTreeSet::new(),
             hurried: BTreeMap::new(),
             released: VecDeque::new(),
+            counts: Counts::new(),
         }
     }
 
@@ -233,6 +238,26 @@ impl<T> Limits<T> {
                 .zip(shares.get(account).copied().unwrap_or_default())
             {
                 bucket.share = Some(share).filter(|share| share.is_normal() && *share > 0.0);
+            }
+        }
+    }
+
+    /// Adds a request to the usage of its tenant, by the rule of the limits.
+    pub(super) fn count(&mut self, request: &Request) {
+        if let Some(terms) = self.terms.get(&request.volume)
+            && let Some((tenant, amounts)) = terms.tenant.as_ref().zip(terms.amounts(request))
+        {
+            let [read, written] = self
+                .counts
+                .entry((request.volume, Arc::clone(tenant)))
+                .or_default();
+            let sums = if request.transfer == Some(Transfer::Read) {
+                read
+            } else {
+                written
+            };
+            for (sum, amount) in sums.iter_mut().zip(amounts) {
+                *sum += amount;
             }
         }
     }

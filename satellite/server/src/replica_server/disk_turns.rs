@@ -14,7 +14,7 @@ use stor_replication::ids::OpId;
 use stor_replication::pool_queue::{Class, Lane, Request, STALL_INTERVAL, Transfer, Turn};
 use stor_replication::time::Time;
 use stor_replication::wire::Header;
-use stor_satellite_storage::pool::disk_queue::{DiskQueue, Waiter};
+use stor_satellite_storage::pool::disk_queue::{DiskQueue, Waiter, grant_turns};
 use stor_satellite_storage::pool::live::node_rate;
 
 use super::event_loop::{Key, Loop, Slot, now};
@@ -217,10 +217,10 @@ impl Loop<'_> {
                         operation.place = place;
                     }
                 }
+                // The time must be read after the requests that are due have left.
+                grant_turns(queue, now);
+                pool.next_release = queue.next_release();
             });
-            pool.next_release = (pool.waiting > 0)
-                .then(|| pool.queue.with(|queue, _| queue.next_release()))
-                .flatten();
         }
         if self.turns.has_waiting() {
             self.start_granted();

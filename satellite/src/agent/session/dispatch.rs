@@ -49,6 +49,10 @@ impl Session {
                 self.forward_command(Command::Scan(request, connection.outgoing.clone()))
                     .await
             }
+            Some(FromController::UsageRequest(request)) => {
+                self.forward_command(Command::Usage(request, connection.outgoing.clone()))
+                    .await
+            }
             Some(FromController::Shares(shares)) => self.forward_command(Command::SetShares(shares)).await,
             Some(FromController::ResyncNow(request)) => {
                 self.forward_command(Command::ResyncNow(request)).await

@@ -101,6 +101,8 @@ pub enum Command {
     Probe(proto::ProbeRequest, mpsc::Sender<proto::FromSatellite>),
     /// Scan the node's disks, and send the response to this channel.
     Scan(proto::ScanRequest, mpsc::Sender<proto::FromSatellite>),
+    /// Measure what the tenants use of a pool, and send the response to this channel.
+    Usage(proto::UsageRequest, mpsc::Sender<proto::FromSatellite>),
     /// Start the delayed resyncs of a volume.
     ResyncNow(proto::ResyncNow),
     /// Let the pools use these parts of the limits.

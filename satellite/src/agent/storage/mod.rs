@@ -16,6 +16,7 @@ mod report;
 mod serving;
 mod snapshot_diff;
 mod specs;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -16,6 +16,13 @@ use stor_replication::time::Time;
 /// Receives the turn of a request that had to wait. It runs on any thread, under the queue's lock.
 pub type Waiter = Box<dyn FnOnce(Turn) + Send>;
 
+/// Gives their turns to the waiting requests for which there is room.
+pub fn grant_turns(queue: &mut PoolQueue<Waiter>, now: Time) {
+    while let Some((waiter, turn)) = queue.start(now) {
+        waiter(turn);
+    }
+}
+
 /// A handle on the queue of one pool.
 #[derive(Clone)]
 pub struct DiskQueue(Arc<Mutex<PoolQueue<Waiter>>>);
@@ -38,14 +45,12 @@ impl DiskQueue {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Runs `change` on the queue, and then gives their turns to the waiting requests for which there is room.
+    /// Runs `change` on the queue, and then [`grant_turns`].
     pub fn with<T>(&self, change: impl FnOnce(&mut PoolQueue<Waiter>, Time) -> T) -> T {
         let mut queue = lock(&self.0);
         let now = Time(clock::boottime());
         let result = change(&mut queue, now);
-        while let Some((waiter, turn)) = queue.start(now) {
-            waiter(turn);
-        }
+        grant_turns(&mut queue, now);
         result
     }
 

@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::disk_queue::DiskQueue;
 use super::table::findings::PoolFindings;
+use super::usage::PoolUsage;
 
 /// The pools that have a handle. The location tells a copy of a pool from its original.
 static POOLS: Mutex<BTreeMap<(Uuid, PathBuf), Weak<LivePool>>> = Mutex::new(BTreeMap::new());
@@ -24,6 +25,7 @@ pub(super) struct LivePool {
     pub(super) findings: Mutex<PoolFindings>,
     /// The last scan of a thin pool's metadata has failed.
     pub(super) is_scan_failing: AtomicBool,
+    pub(super) usage: Mutex<PoolUsage>,
 }
 
 impl LivePool {

@@ -32,6 +32,7 @@ pub mod staged;
 pub mod store;
 pub mod subprocess;
 pub mod table;
+pub mod usage;
 pub mod write_cache_id;
 
 use std::io;

@@ -57,6 +57,9 @@ pub(crate) struct ImportArgs {
     /// File with the key or passphrase of the new volume
     #[arg(long, value_name = "FILE", requires = "encrypt", value_hint = ValueHint::FilePath)]
     key_file: Option<PathBuf>,
+    /// What `volume describe` calls the key [default: the name of the file]
+    #[arg(long, value_name = "TEXT", requires = "encrypt")]
+    key_name: Option<String>,
     /// With an NBD export: return as soon as the volume can be attached; it goes on filling
     #[arg(long)]
     background: bool,
@@ -137,6 +140,7 @@ pub(crate) async fn import(context: &Context, args: ImportArgs) -> Result<(), Fa
     volume.sector_size = sector_size(context, &source, volume.sector_size);
     if let Some(key_file) = &key_file {
         volume.wrapped_key = Some(key_file.wrap(&DataKey::generate()?)?);
+        volume.key_name = key_file.name(args.key_name);
     }
     let session = Session::new(context, format!("import of volume {name}"));
     let request = ImportRequest::new(session.id.clone(), volume);

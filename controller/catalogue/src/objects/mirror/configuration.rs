@@ -225,7 +225,13 @@ impl Apply<'_> {
         if let (Some(own), Some(key)) = (&volume.format.wrapped_key, &new.wrapped_key)
             && old.is_none_or(|old| old.wrapped_key != new.wrapped_key)
         {
-            self.rekey_volume(&volume.name, own, key).await?;
+            self.rekey_volume(&crate::volume::RekeyVolume {
+                name: volume.name.clone(),
+                old: own.clone(),
+                new: key.clone(),
+                key_name: None,
+            })
+            .await?;
         }
         let before = old.map_or_default(|old| old.properties.clone());
         let mut properties = volume.properties.clone();

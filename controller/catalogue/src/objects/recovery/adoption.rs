@@ -117,7 +117,7 @@ impl Apply<'_> {
             self.set_format(adoption.volume, &adoption.format).await?;
         }
         if let (Some(volume), Some(key)) = (&before, &adoption.newer_key) {
-            self.set_wrapped_key(volume, key).await?;
+            self.set_wrapped_key(volume, key, None).await?;
         }
         if before
             .as_ref()

@@ -9,6 +9,7 @@ use stor_replication::volume_row::{Change, Rejection, ReplicaEntry, SyncState, V
 
 use crate::context::{Apply, ApplyResult};
 use crate::db::statements;
+use crate::feature_version::TENANT_TOTALS;
 use crate::objects::attachment::{DELETE_ATTACHMENT, Purpose};
 use crate::objects::volume::Volume;
 use crate::outcome::{Outcome, Rejected};
@@ -105,7 +106,8 @@ impl Apply<'_> {
         for node in owners.chain(before.secondaries.keys()) {
             self.touch(node).await?;
         }
-        if before.is_capped() && before.row.replicas != row.replicas {
+        if self.feature_version >= TENANT_TOTALS && before.is_metered() && before.row.replicas != row.replicas
+        {
             self.touch_replica_nodes(before).await?;
         }
         Ok(row)

@@ -39,6 +39,11 @@ impl Apply<'_> {
         let found = snapshot::snapshot(self.conn, id).await?;
         let found = found.filter(|snapshot| self.can_see(snapshot.tenant.as_deref()));
         let snapshot = found.ok_or_else(|| Object::new(Kind::Snapshot, id.to_string()).not_found())?;
+        self.require_ready(&snapshot)?;
+        Ok(snapshot)
+    }
+
+    pub(super) fn require_ready(&self, snapshot: &Snapshot) -> ApplyResult<()> {
         if snapshot.phase != SnapshotPhase::Ready {
             let state = if snapshot.phase == SnapshotPhase::Taken && self.feature_version >= NAMED_CAUSES {
                 let name = snapshot.full_name();
@@ -48,12 +53,31 @@ impl Apply<'_> {
             };
             return Err(snapshot.object().wrong_state(state));
         }
+        Ok(())
+    }
+
+    /// Loads the snapshot of a restore. The new volume belongs to the snapshot's tenant, or to one that has a grant.
+    async fn require_source(&mut self, restore: &Restore) -> ApplyResult<Snapshot> {
+        let owner = restore.new.spec.tenant.as_deref();
+        if self.can_see(owner)
+            && snapshot::is_granted(self.conn, restore.snapshot, owner).await?
+            && let Some(image) = snapshot::snapshot(self.conn, restore.snapshot).await?
+        {
+            self.require_ready(&image)?;
+            return Ok(image);
+        }
+        let snapshot = self.require_snapshot(restore.snapshot).await?;
+        if owner != snapshot.tenant.as_deref() {
+            return Err(stale_placement(
+                "the snapshot and the new volume belong to different tenants",
+            ));
+        }
         Ok(snapshot)
     }
 
     pub(crate) async fn restore_snapshot(&mut self, restore: &Restore) -> ApplyResult {
         let new = &restore.new;
-        let snapshot = self.require_snapshot(restore.snapshot).await?;
+        let snapshot = self.require_source(restore).await?;
         if let Some(volume) = volume::volume_named(self.conn, &new.name).await? {
             self.reject_foreign_volume(&volume)?;
             let source = snapshot::source_of(self.conn, volume.row.volume).await?;
@@ -73,13 +97,7 @@ impl Apply<'_> {
         }
         self.reject_foreign_annotation(&new.name).await?;
         self.require_class(new.spec.class.as_deref()).await?;
-        // A volume restored from a tenant's snapshot must belong to the same tenant.
-        if new.spec.tenant != snapshot.tenant {
-            return Err(stale_placement(
-                "the snapshot and the new volume belong to different tenants",
-            ));
-        }
-        self.check_quota(snapshot.tenant.as_deref(), (1, new.spec.size), &new.placements)
+        self.check_quota(new.spec.tenant.as_deref(), (1, new.spec.size), &new.placements)
             .await?;
         let planned = self.plan_restore(restore, &snapshot, 0).await?;
         let unformatted = self.snapshot_is_unformatted(snapshot.id).await?;

@@ -96,7 +96,7 @@ impl StoredVolumeSpec {
     }
 }
 
-/// How clients see a volume's data. Only the wrapped key ever changes, and copies of the volume inherit all of it.
+/// How clients see a volume's data. Only the key ever changes, and copies of the volume inherit all of it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VolumeFormat {
     /// Logical sector size in bytes, unless it is the default.
@@ -105,6 +105,12 @@ pub struct VolumeFormat {
     /// The data key of an encrypted volume, wrapped by a client. The cluster does not interpret it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrapped_key: Option<String>,
+    /// What that client calls the key that it wrapped with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_name: Option<String>,
+    /// When the wrapped key was first stored. Releases before 0.6.0 did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_since: Option<crate::Time>,
 }
 
 impl VolumeFormat {
@@ -346,4 +352,7 @@ pub struct RekeyVolume {
     pub old: String,
     /// The new wrapped key.
     pub new: String,
+    /// See [`VolumeFormat::key_name`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_name: Option<String>,
 }

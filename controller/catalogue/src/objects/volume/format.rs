@@ -2,9 +2,10 @@
 
 use stor_replication::ids::VolumeId;
 
-use super::{Volume, VolumeFormat};
+use super::{RekeyVolume, Volume, VolumeFormat};
 use crate::context::{Apply, ApplyResult};
 use crate::db::{Json, statements};
+use crate::feature_version::NAMED_KEYS;
 use crate::outcome::Outcome;
 
 statements! {
@@ -13,19 +14,38 @@ statements! {
 
 impl Apply<'_> {
     pub(crate) async fn set_format(&mut self, volume: VolumeId, format: &VolumeFormat) -> ApplyResult<()> {
+        let mut format = format.clone();
+        if self.feature_version < NAMED_KEYS {
+            format.key_name = None;
+        } else if format.wrapped_key.is_some() {
+            format.key_since.get_or_insert_with(|| self.at.clone());
+        }
         self.run(SET_VOLUME_FORMAT, (Json(format), self.index, volume))
             .await
     }
 
-    pub(crate) async fn set_wrapped_key(&mut self, volume: &Volume, key: &str) -> ApplyResult<()> {
+    pub(crate) async fn set_wrapped_key(
+        &mut self,
+        volume: &Volume,
+        key: &str,
+        key_name: Option<String>,
+    ) -> ApplyResult<()> {
         let format = VolumeFormat {
+            sector_size: volume.format.sector_size,
             wrapped_key: Some(key.to_owned()),
-            ..volume.format.clone()
+            key_name,
+            key_since: None,
         };
         self.set_format(volume.row.volume, &format).await
     }
 
-    pub(crate) async fn rekey_volume(&mut self, name: &str, old: &str, new: &str) -> ApplyResult {
+    pub(crate) async fn rekey_volume(&mut self, args: &RekeyVolume) -> ApplyResult {
+        let RekeyVolume {
+            name,
+            old,
+            new,
+            key_name,
+        } = args;
         let (volume, object) = self.volume_to_change(name, None).await?;
         let state = match volume.format.wrapped_key.as_deref() {
             Some(current) if current == new => return Ok(Outcome::Unchanged),
@@ -36,7 +56,7 @@ impl Apply<'_> {
         if let Some(state) = state.map(str::to_owned) {
             return Err(object.wrong_state(state));
         }
-        self.set_wrapped_key(&volume, new).await?;
+        self.set_wrapped_key(&volume, new, key_name.clone()).await?;
         for node in volume.row.owner.iter().chain(volume.secondaries.keys()) {
             self.touch(node).await?;
         }

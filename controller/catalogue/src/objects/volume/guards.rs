@@ -67,6 +67,7 @@ pub(crate) enum Intent {
     ForceDelete,
     Undelete,
     Rename,
+    Give,
 }
 
 impl Intent {
@@ -107,6 +108,7 @@ impl Intent {
             Self::ForceDelete        => [5,    0,     0,     0,     1,    2,     3,      4,      0,     0],
             Self::Undelete           => [0,    0,     1,     0,     0,    0,     0,      0,      0,     0],
             Self::Rename             => [1,    2,     2,     3,     0,    4,     0,      5,      0,     6],
+            Self::Give               => [1,    2,     2,     3,     0,    4,     5,      6,      7,     8],
         }
     }
 }
@@ -160,6 +162,7 @@ impl Volume {
                 | Intent::RestoreInPlace
                 | Intent::Demote
                 | Intent::RejoinAside
+                | Intent::Give
         );
         let outlasts_view = matches!(
             intent,

@@ -5,6 +5,7 @@ mod commands;
 mod create;
 mod delete;
 mod format;
+mod give;
 mod guards;
 pub mod outline;
 mod query;
@@ -35,6 +36,7 @@ use crate::outcome::{Kind, Object};
 pub use commands::*;
 pub(crate) use delete::*;
 use format::difference;
+pub use give::*;
 pub(crate) use guards::*;
 pub use query::*;
 pub use relatives::*;
@@ -149,6 +151,11 @@ impl Volume {
     /// Whether the storage nodes limit its I/O.
     pub fn is_capped(&self) -> bool {
         self.ceiling.is_limited() || self.tenant_total.is_limited()
+    }
+
+    /// Whether the storage nodes count its I/O, for a limit or for the usage of its tenant.
+    pub fn is_metered(&self) -> bool {
+        self.spec.tenant.is_some() || self.is_capped()
     }
 
     /// The unfinished job that overwrites the volume.

@@ -19,6 +19,9 @@ const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 /// Time limit for asking the previous endpoint, which may be gone, for the ID of its repository.
 const OLD_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 
+const OTHER_CLUSTERS: &str = "all backups need the new passphrase, so keep it outside the cluster, and give it to each other \
+    cluster that has this remote";
+
 /// An operation that also returns the warning from its test of the remote.
 type Testing<'a> = BoxFuture<'a, Result<(Done, Option<String>)>>;
 
@@ -114,6 +117,18 @@ pub fn change<'a>(
             }
         }
         spec.settings.virtual_hosted = change.virtual_hosted.unwrap_or(spec.settings.virtual_hosted);
+        if let Some(new) = change.passphrase {
+            spec.settings.passphrase = Some(Secret(new.0));
+        }
+        let is_rewrapped = spec.settings.passphrase != old.spec.settings.passphrase;
+        if is_rewrapped && old.spec.settings.passphrase.is_none() {
+            let title = format!("remote {name} is not encrypted");
+            return Err(OperationError::state(
+                title,
+                "",
+                "create a remote at a new location for encrypted backups",
+            ));
+        }
         if spec.settings != old.spec.settings {
             spec.settings = normalize(spec.settings)?;
         }
@@ -129,22 +144,30 @@ pub fn change<'a>(
             })
         };
         if options.dry_run {
-            let draft = Draft::new(action(spec), vec![format!("change remote {name}")]);
+            let draft = Draft::new(action(spec), vec![format!("change remote {name}")])
+                .with_notes(Vec::from_iter(is_rewrapped.then(|| OTHER_CLUSTERS.to_owned())));
             return Ok((draft.preview(ctx, &mut view).await?, None));
         }
         view.check(&action(spec.clone())).await??;
         drop(view);
-        let mut warning = None;
+        let mut warnings = Vec::new();
+        let new = std::mem::replace(
+            &mut spec.settings.passphrase,
+            old.spec.settings.passphrase.clone(),
+        );
         if spec.settings.endpoint != old.spec.settings.endpoint {
-            warning = require_same_repository(ctx, &old.spec, &mut spec).await?;
+            warnings.extend(require_same_repository(ctx, &old.spec, &mut spec).await?);
         }
         if spec.settings != old.spec.settings {
-            let tested = remote_request::test(ctx, &mut spec, Operation::Open).await?;
-            warning = warning
-                .into_iter()
-                .chain(tested)
-                .reduce(|first, second| format!("{first}; {second}"));
+            warnings.extend(remote_request::test(ctx, &mut spec, Operation::Open).await?);
         }
+        // This comes last, because it cannot be undone if a test fails. After an interruption, a repeated request finds it done.
+        if let Some(new) = new.clone().filter(|_| is_rewrapped) {
+            remote_request::change_passphrase(ctx, &spec, new).await?;
+            warnings.push(OTHER_CLUSTERS.to_owned());
+        }
+        spec.settings.passphrase = new;
+        let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
         Ok((Done::Applied(ctx.propose(action(spec)).await??), warning))
     })
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use stor_backup::job::{Export, Failure, History, HistoryQuery, Operation, Reply, Request, Response};
 use stor_backup::site::{Claim, Exchange, Sites};
-use stor_backup::{Listing, Pins, Query, Settings};
+use stor_backup::{Listing, Pins, Query, Secret, Settings};
 use stor_catalogue::command::By;
 use stor_catalogue::node::{self, NodeKind};
 use stor_catalogue::remote::StoredRemoteSpec;
@@ -44,6 +44,13 @@ pub(super) async fn pin(ctx: &Context, remote: &StoredRemoteSpec, pins: Pins) ->
     read(ctx, remote, Operation::Pin(pins)).await.map(drop)
 }
 
+/// Gives the repository a new passphrase, unless it has that.
+pub(super) async fn change_passphrase(ctx: &Context, remote: &StoredRemoteSpec, new: Secret) -> Result<()> {
+    read(ctx, remote, Operation::ChangePassphrase(new))
+        .await
+        .map(drop)
+}
+
 /// Examines an NBD export.
 pub(super) async fn examine(ctx: &Context, url: &str) -> Result<Export> {
     let export = StoredRemoteSpec {
@@ -68,7 +75,7 @@ fn subject(remote: &StoredRemoteSpec) -> String {
 }
 
 /// Performs an operation that needs no principal, because nothing is proposed.
-fn detached(
+pub(crate) fn detached(
     cluster: &Arc<Cluster>,
     remote: &StoredRemoteSpec,
     operation: Operation,

@@ -32,6 +32,11 @@ pub fn restore<'a>(
 ) -> BoxFuture<'a, Result<Queued>> {
     Box::pin(async move {
         let properties = volume_create::first_properties(&spec.properties)?;
+        if spec.tenant.is_some() {
+            return Err(OperationError::invalid(
+                "a restored volume belongs to the tenant of its backup; omit the tenant",
+            ));
+        }
         if !spec.nodes.is_empty() {
             return Err(OperationError::invalid(
                 "the restore of a backup cannot be placed on given nodes; omit `nodes`",

@@ -287,6 +287,11 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -
         | Action::AgeTrash { .. }
         | Action::AcceptNoBackups { .. }
         | Action::RenameVolume(_)
+        | Action::GiveVolume(_)
+        | Action::ChangeSnapshotGrants(_)
+        | Action::RecordSpace(_)
+        | Action::RecordIo(_)
+        | Action::ExtendUsage
         | Action::SetReplicaCount(_)
         | Action::CancelResize(_)
         | Action::SetMinInSync(_)

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use crate::cluster::{Context, ReadView};
 use crate::operations::group::{self, Scope};
-use crate::operations::lookup::{class_of, require_snapshot, require_unreserved, require_volume};
+use crate::operations::lookup::{class_of, require_source, require_unreserved, require_volume};
 use crate::operations::placing::{no_placement, requested_nodes};
 use crate::operations::snapshots::restore_targets::{inventory_without_trash, is_readable, targets};
 use crate::operations::volumes::volume_create::{first_properties, min_in_sync, normalize_spec};
@@ -29,7 +29,7 @@ const ADD_ROOM: &str = "add a node or pool that satisfies the placement rules or
 pub fn restore<'a>(
     ctx: &'a Context,
     (volume, name, scope): (&'a str, &'a str, Scope),
-    spec: RestoreSpec,
+    mut spec: RestoreSpec,
     options: Options,
 ) -> BoxFuture<'a, Result<(Done, Vec<String>)>> {
     Box::pin(async move {
@@ -38,7 +38,17 @@ pub fn restore<'a>(
         group::require_no_size(spec.size_bytes, scope)?;
         let nodes = requested_nodes(&spec.nodes)?;
         let mut view = ctx.read_view().await?;
-        let named = require_snapshot(&mut view, volume, name).await?;
+        let (named, tenant) = require_source(&mut view, (volume, name), spec.tenant.as_ref()).await?;
+        if tenant != named.tenant {
+            if scope == Scope::Group {
+                return Err(OperationError::invalid(
+                    "a granted snapshot can only be restored alone",
+                ));
+            }
+            // The class and the pools of the image are not meant for this tenant.
+            spec.class.get_or_insert_default();
+        }
+        spec.tenant = tenant;
         let (members, left_out) = group::snapshots(&mut view, named, scope).await?;
         drop(view);
         let names = group::names(members.iter().map(|one| &one.volume_name), &spec.name)?;
@@ -226,7 +236,7 @@ pub(in crate::operations) async fn draft(
         id: VolumeId(Uuid::now_v7()),
         name: spec.name.clone(),
         lineage: Lineage(Uuid::new_v4()),
-        spec: volume_spec(spec, row.size, row.tenant.clone())?,
+        spec: volume_spec(spec, row.size, spec.tenant.clone().or_else(|| row.tenant.clone()))?,
         min_in_sync: 1,
         placements: Vec::new(),
         format: VolumeFormat::default(),
@@ -235,7 +245,7 @@ pub(in crate::operations) async fn draft(
     };
     let mut restore = unplaced(new, row);
     let source = volume::volume(view.rows(), row.volume).await?;
-    if let Some(source) = &source {
+    if let Some(source) = source.as_ref().filter(|_| restore.new.spec.tenant == row.tenant) {
         restore.new.properties = inherit(view, source, spec, &mut restore.new.spec).await?;
     }
     let copies = judge(row, None, &view.observations).len();

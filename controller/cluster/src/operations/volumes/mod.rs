@@ -5,6 +5,7 @@ pub mod ceiling;
 pub mod checksums;
 pub(super) mod class_change;
 pub mod class_timeouts;
+pub mod give;
 pub mod transport;
 pub mod trash;
 pub mod volume_create;

@@ -165,7 +165,7 @@ async fn draft_rename(
     command(view, &volume, new, expect.or(Some(volume.row.revision))).await
 }
 
-async fn command(
+pub(super) async fn command(
     view: &mut ReadView,
     volume: &Volume,
     to: String,

@@ -99,7 +99,10 @@ pub(in crate::operations) async fn format_of(ctx: &Context, request: &VolumeSpec
                 .and_then(|class| class.spec.sector_size),
         };
     }
-    crate::operations::volumes::volume_format::check(sector_size, request.wrapped_key.clone())
+    let mut format = super::volume_format::check(sector_size, request.wrapped_key.clone())?;
+    format.key_name = super::volume_format::check_key_name(request.key_name.clone())?
+        .filter(|_| request.wrapped_key.is_some());
+    Ok(format)
 }
 
 /// What a new volume needs in addition to its spec.

@@ -3,11 +3,15 @@
 use stor_api::objects::DEFAULT_SECTOR_SIZE;
 use stor_api::size;
 use stor_catalogue::volume::VolumeFormat;
+use stor_input::text::printable;
 
 use crate::operations::{OperationError, Result};
 
 /// Maximum length of a wrapped key in bytes.
 const MAX_WRAPPED_KEY: usize = stor_replication::metadata_format::DataFormat::MAX_WRAPPED_KEY;
+
+/// The longest name of a file, after which a key is named by default.
+const MAX_KEY_NAME: usize = 255;
 
 /// Validates a format, and returns its stored form.
 pub fn check(sector_size: Option<u32>, wrapped_key: Option<String>) -> Result<VolumeFormat> {
@@ -15,6 +19,7 @@ pub fn check(sector_size: Option<u32>, wrapped_key: Option<String>) -> Result<Vo
     Ok(VolumeFormat {
         sector_size: check_sector_size(sector_size)?,
         wrapped_key,
+        ..VolumeFormat::default()
     })
 }
 
@@ -38,4 +43,14 @@ pub fn check_wrapped_key(key: &str) -> Result<()> {
     Err(OperationError::invalid(format!(
         "invalid wrapped key: expected 1 to {MAX_WRAPPED_KEY} printable ASCII characters"
     )))
+}
+
+/// Validates the name of a key.
+pub fn check_key_name(name: Option<String>) -> Result<Option<String>> {
+    match name {
+        Some(name) if name.len() > MAX_KEY_NAME || printable(&name) != name => Err(OperationError::invalid(
+            format!("invalid key name: expected at most {MAX_KEY_NAME} bytes of printable text"),
+        )),
+        name => Ok(name.filter(|name| !name.is_empty())),
+    }
 }

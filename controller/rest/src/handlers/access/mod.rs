@@ -67,6 +67,8 @@ routes! { routes() -> ();
         tenants_list: GET "tenants" [Viewer] tenants::list -> 200 Page<Tenant>;
         /// Get a tenant with its quotas and usage.
         tenants_get: GET "tenants/{tenant}" [Viewer, Tenant] tenants::get -> 200 Tenant;
+        /// Report the space and the I/O of the tenants, by class and namespace. A tenant gets only its own.
+        tenants_usage: GET "usage" [Viewer, Tenant] tenants::usage -> 200 Page<Usage>;
         /// Create a tenant.
         tenants_create: POST "tenants" [Admin] tenants::create -> 201 Tenant | 200 Tenant = "The tenant already exists";
         /// Change the quotas and pools of a tenant. Its existing objects are not affected.

@@ -1,18 +1,19 @@
 //! Handlers for tenants, their quotas and the join token for their nodes.
 
-use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
+use axum::{Extension, Json};
 use stor_api::name;
-use stor_api::objects::{JoinToken, Limits, MemberRole, Tenant, TenantChange, TenantSpec};
+use stor_api::objects::{JoinToken, Limits, MemberRole, Page, Tenant, TenantChange, TenantSpec, UsageQuery};
 use stor_catalogue::Action;
 use stor_catalogue::ceiling::SetCeiling;
 use stor_catalogue::enrollment::NewToken;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::tenant::{self, ChangeTenant, DeleteTenant, StoredTenantSpec};
 use stor_cluster::cluster::{Context, ReadView};
+use stor_cluster::operations::usage;
 
-use crate::extract::{Body, Change, List, Mutation, Named};
+use crate::extract::{Body, Change, List, Mutation, Named, Params};
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, created, no_content, object, page};
 
@@ -58,6 +59,14 @@ pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
 
 pub(super) async fn get(Named(ctx, name): Named) -> HandlerResult {
     show(&ctx, &name, StatusCode::OK).await
+}
+
+pub(super) async fn usage(
+    Extension(ctx): Extension<Context>,
+    Params(query): Params<UsageQuery>,
+) -> HandlerResult {
+    let items = usage::report(&mut ctx.read_view().await?, &query).await?;
+    Ok(Json(Page::of(items)).into_response())
 }
 
 async fn show(ctx: &Context, name: &str, status: StatusCode) -> HandlerResult {

@@ -24,6 +24,11 @@ pub(super) async fn create(
 ) -> HandlerResult {
     let properties = first_properties(&spec.properties)?;
     // A clone is placed later, from the stored command alone.
+    if spec.tenant.is_some() {
+        return Err(Failure::invalid(
+            "a clone belongs to the tenant of its source; omit the tenant",
+        ));
+    }
     if !spec.nodes.is_empty() {
         return Err(Failure::invalid("a clone cannot be placed on given nodes")
             .remedy("omit `nodes`, or create a snapshot and restore it with `nodes`"));

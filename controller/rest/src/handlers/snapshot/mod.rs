@@ -1,6 +1,7 @@
 //! Snapshots, and the clones, restores and rollbacks that use them.
 
 pub(super) mod clones;
+pub(super) mod images;
 pub(super) mod rollback;
 pub(super) mod snapshot_diff;
 pub(super) mod snapshot_restore;
@@ -50,6 +51,10 @@ routes! { routes() -> ();
         /// List snapshots, sorted by volume and then in request order. With `volume`, lists only that volume's
         /// snapshots.
         snapshots_list: GET "snapshots" [Viewer, Tenant] snapshots::list -> 200 Page<Snapshot>;
+        /// List the snapshots that are granted to tenants. A tenant gets those from which it may create volumes.
+        images_list: GET "images" [Viewer, Tenant] images::list -> 200 Page<Image>;
+        /// Grant a snapshot to tenants, or revoke that. A grant allows only `restore`.
+        images_set: PATCH "images/{volume}/{name}" [Admin] images::set -> 200 Image;
         /// Get a snapshot with its replicas.
         snapshots_get: GET "snapshots/{volume}/{name}" [Viewer, Tenant] snapshots::get -> 200 Snapshot;
         /// Start creating snapshots.

@@ -168,6 +168,8 @@ routes! { routes() -> ();
         ///
         /// A volume that Kubernetes, LINSTOR's API, a target or a mirror knows by its name is refused.
         volumes_rename: POST "volumes/{volume}/rename" [Operator, Tenant] volume_update::rename -> 200 Volume;
+        /// Give a detached volume and its snapshots to another tenant. Its backups stay with the previous one.
+        volumes_give: POST "volumes/{volume}/give" [Admin] volume_update::give -> 200 Volume;
         /// List volumes, sorted by name. With `node`, lists only volumes with a replica or an attachment on that
         /// node. Volumes in the trash have their own list.
         volumes_list: GET "volumes" [Viewer, Tenant] volumes::list -> 200 Page<Volume>;

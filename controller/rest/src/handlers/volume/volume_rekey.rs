@@ -5,7 +5,7 @@ use stor_api::objects::Rekey;
 use stor_catalogue::Action;
 use stor_catalogue::volume::RekeyVolume;
 use stor_cluster::operations::lookup::{require_unlocked, require_volume};
-use stor_cluster::operations::volumes::volume_format::check_wrapped_key;
+use stor_cluster::operations::volumes::volume_format::{check_key_name, check_wrapped_key};
 
 use crate::extract::{Body, Change};
 use crate::handlers::volume::volumes::show_volume;
@@ -26,6 +26,7 @@ pub(super) async fn rekey(
         name: name.clone(),
         old: request.old_wrapped_key,
         new: request.new_wrapped_key,
+        key_name: check_key_name(request.key_name)?,
     });
     let step = format!("replace the wrapped key of volume {name}");
     change(&ctx, options, action, step).await?;

@@ -1,12 +1,12 @@
 //! Handlers for changing an existing volume, which may be in use.
 
 use axum::http::StatusCode;
-use stor_api::objects::{ChecksumChange, ReplicaCountChange, VolumeChange, VolumeName};
+use stor_api::objects::{ChecksumChange, NewOwner, ReplicaCountChange, VolumeChange, VolumeName};
 use stor_catalogue::Action;
 use stor_catalogue::checksums::SetChecksums;
 use stor_catalogue::volume::CancelResize;
 use stor_cluster::operations::{
-    replicas::replica_count, volumes::checksums, volumes::trash, volumes::volume_update,
+    replicas::replica_count, volumes::checksums, volumes::give, volumes::trash, volumes::volume_update,
 };
 
 use crate::extract::{Body, Change};
@@ -63,4 +63,13 @@ pub(super) async fn rename(
         .ok_or_else(|| Failure::invalid("invalid request body: missing field `name`"))?;
     applied(trash::rename(ctx, (name, &new), expect, options).await?)?;
     show_volume(ctx, &new, StatusCode::OK).await
+}
+
+pub(super) async fn give(
+    Change(ctx, name, options, expect): Change,
+    Body(owner): Body<NewOwner>,
+) -> HandlerResult {
+    let (done, new) = give::give(&ctx, &name, &owner, expect, options).await?;
+    applied(done)?;
+    show_volume(&ctx, &new, StatusCode::OK).await
 }

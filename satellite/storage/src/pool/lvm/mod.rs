@@ -35,7 +35,7 @@ mod health;
 pub mod holes;
 mod layout;
 pub mod mapped_chunks;
-mod metadata_snapshot;
+pub(crate) mod metadata_snapshot;
 mod new_disks;
 pub mod owners;
 mod placeholder;

@@ -4,23 +4,21 @@
 //! come from the device-mapper tables instead of LVM's cached report, and the output must account for every
 //! chunk that the kernel counts for each volume that is not in use.
 
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead};
 use std::path::Path;
 use std::time::Duration;
 
-use quick_xml::events::{BytesStart, Event};
+use quick_xml::events::Event;
 use stor_device::device_mapper::{self, Target};
 use stor_replication::range::ByteRange;
 
 use super::ThinError;
 use super::change_bitmap::ChangeBitmap;
 use super::dm_status::mapped_name;
-use super::metadata_snapshot::{self, METADATA_SCAN_TIMEOUT};
+use super::metadata_snapshot::{self, SECTOR, number};
 use super::thin_volumes::ThinStore;
 use crate::pool::subprocess;
 
-/// The unit of `data_block_size`.
-const SECTOR: u64 = 512;
 /// Time limit for `thin_delta --version`.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -82,21 +80,9 @@ impl ThinStore {
             }
             let [left, right] = comparison.sides().map(|side| side.id.to_string());
             let arguments = ["--metadata-snap", "--snap1", &left, "--snap2", &right, device];
-            let parsed = subprocess::stream(
-                Path::new("thin_delta"),
-                &arguments,
-                METADATA_SCAN_TIMEOUT,
-                move |pipe| {
-                    let mut output = BufReader::new(pipe);
-                    let parsed = parse(&mut output, comparison, size);
-                    // Closing the pipe early would kill the program, and that error would hide the parser's.
-                    drop(io::copy(&mut output, &mut io::sink()));
-                    parsed
-                },
-            )?;
-            parsed
-                .unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
-                .map_err(|error| self.scan_error(format!("unexpected output from thin_delta: {error}")))
+            self.parse_output("thin_delta", &arguments, move |output| {
+                parse(output, comparison, size)
+            })
         })
     }
 
@@ -120,14 +106,6 @@ impl ThinStore {
             base: base.map(|base| device(&base.name, base.is_in_use)).transpose()?,
             marks_holes: base.is_some_and(|base| base.marks_holes),
         })
-    }
-
-    fn scan_error(&self, reason: String) -> ThinError {
-        ThinError::MetadataScan {
-            group: self.group.clone(),
-            pool: self.pool.clone(),
-            reason,
-        }
     }
 }
 
@@ -216,13 +194,6 @@ fn parse(output: impl BufRead, comparison: Comparison, size: u64) -> io::Result<
         )));
     }
     Ok(changed)
-}
-
-fn number(element: &BytesStart<'_>, name: &str) -> io::Result<u64> {
-    let attribute = element.try_get_attribute(name).map_err(io::Error::other)?;
-    attribute
-        .and_then(|attribute| attribute.value.parse().ok())
-        .ok_or_else(|| io::Error::other(format!("the attribute {name} is missing or not a number")))
 }
 
 #[cfg(test)]
