@@ -37,7 +37,7 @@ fn report(cluster: &Cluster, options: &str) -> anyhow::Result<Vec<Usage>> {
 
 /// Waits until each row has its provisioned, used, snapshot and written MiB within 5 %.
 fn expect(cluster: &Cluster, expected: &[(&str, [u64; 4])]) -> anyhow::Result<()> {
-    wait::that(wait::LONG * 3, &format!("the usage is {expected:?}"), || {
+    wait::that(wait::LONG, &format!("the usage is {expected:?}"), || {
         let rows = report(cluster, "")?;
         let is_near = |found: u64, wanted: u64| found.abs_diff(wanted) <= wanted / 20;
         let matches = |(row, (key, [provisioned, used, snapshots, written])): (&Usage, &(&str, [u64; 4]))| {
@@ -127,11 +127,12 @@ fn usage_is_right_across_a_change_of_the_leader() -> anyhow::Result<()> {
         let own = report(cluster, &of_b)?.pop().context("no usage")?;
         ensure!(report(cluster, &format!("--by tenant {of_b}"))?.len() == 1 && own.tenant == "b");
         cluster.storctl_exits(&format!("tenant usage a {of_b}"), 3)?;
-        let mean = report(cluster, &format!("b --month {}", own.month))?
+        // The deleted volume has existed for a part of the month.
+        let mean = report(cluster, &format!("a --month {}", own.month))?
             .pop()
             .context("no mean")?;
         ensure!(
-            (1..64 * MIB).contains(&mean.provisioned_bytes) && mean.writes == own.writes,
+            mean.namespace == "shop" && (1..64 * MIB).contains(&mean.provisioned_bytes),
             "{mean:?}"
         );
         ensure!(

@@ -140,7 +140,7 @@ oidc delete
 session delete --user ann";
 
 /// The last words of the commands that only read, or that change only the machine that they run on.
-const NO_CHANGE: &str = "list describe show jobs groups check ok-to-stop unclaimed fsck status wait dump diff top console \
+const NO_CHANGE: &str = "list describe show jobs groups check ok-to-stop unclaimed usage fsck status wait dump diff top console \
                          support-bundle version man completion quickstart init join login logout";
 
 #[test]

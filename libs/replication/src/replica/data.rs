@@ -417,22 +417,21 @@ impl<P: Payload> Replica<P> {
     }
 
     fn get_map(&mut self, now: Time, conn: ConnId, header: &Header, since: &[u8], out: &mut Vec<Command<P>>) {
-        let map = if header.length == DIRTY_MAP {
-            Some(self.maps.dirty())
+        let count = MAX_CONTROL as usize / 8;
+        let words = if header.length == DIRTY_MAP {
+            Some(self.maps.dirty_for_engine(header.offset, count))
         } else {
             let since = Reader(since).u64().map(ConfigSeq);
             let request = (ReplicaId(header.length), since.unwrap_or_default());
             let exists = since.is_some() && self.superblock.maps.contains(&Some(request));
             let exists = exists || mutation!(MapOfAnyConfig);
-            self.maps.map_of(&self.superblock, request.0).filter(|_| exists)
+            let map = self.maps.map_of(&self.superblock, request.0).filter(|_| exists);
+            map.map(|map| map.bytes(header.offset, count))
         };
-        match map {
+        match words {
             //= docs/dev/replication.md#R11
             None => reply(out, conn, header, Status::NoMap),
-            Some(map) => {
-                let words = map.bytes(header.offset, MAX_CONTROL as usize / 8);
-                self.reply_ok(now, conn, header, Body::Bytes(words), out);
-            }
+            Some(words) => self.reply_ok(now, conn, header, Body::Bytes(words), out),
         }
     }
 

@@ -387,6 +387,14 @@ impl Maps {
         &self.dirty
     }
 
+    /// Returns words of the dirty map, without the regions whose bits only wait to be cleared. An engine that starts right
+    /// after a clean shutdown would otherwise copy them, and end their sharing with snapshots.
+    //= docs/dev/replication.md#H3
+    pub(super) fn dirty_for_engine(&self, first: u64, count: usize) -> Vec<u8> {
+        let both = std::iter::zip(self.dirty.bytes(first, count), self.clean.bytes(first, count));
+        both.map(|(dirty, clean)| dirty & !clean).collect()
+    }
+
     /// Clears blocks that were copied to `replica` from its out-of-sync map. The change is stored lazily,
     /// because copying them again is safe.
     pub(super) fn clear_blocks(

@@ -79,6 +79,26 @@ fn replica_keeps_region_dirty_during_a_write() {
 }
 
 #[test]
+fn next_engine_repairs_only_what_was_written_after_the_regions_were_declared_clean() {
+    let mut bench = Bench::new();
+    bench.open(1, view(1, 0), &[]);
+    bench.write(1, view(1, 0), block(0), 7);
+    let out = bench.stored();
+    bench.disk_done(disk(&out)[0].0, Ok(None));
+    let clean = bench.header(Kind::Clean, view(1, 0));
+    bench.request(1, clean, Body::None);
+    assert_eq!(
+        (
+            bench.replica.dirty_regions(),
+            bench.map(1, view(1, 0), None).unwrap()[0]
+        ),
+        (1, 0)
+    );
+    bench.write(1, view(1, 0), block(0), 8);
+    assert_eq!(bench.map(1, view(1, 0), None).unwrap()[0], 1);
+}
+
+#[test]
 fn copy_waits_for_its_dirty_bit_like_a_write() {
     // A replica receives a copy as an ordinary write. There is no other way to modify its data.
     let mut bench = Bench::new();

@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::reconcile::{Pass, Task, Trigger};
 
 /// The longest time without a command. A report lacks at most this much of an idle cluster's month.
-const MAX_SILENCE: SignedDuration = SignedDuration::from_hours(1);
+const MAX_SILENCE: SignedDuration = SignedDuration::from_mins(10);
 /// Each command delays the next pass by this part of the interval, so that a large cluster adds few entries to the log.
 const COMMANDS_PER_INTERVAL: u32 = 30;
 const CONCURRENT_REQUESTS: usize = 16;

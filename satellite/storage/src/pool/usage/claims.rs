@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 /// The number of addresses in the used part of a large pool. They take about 40 MiB. A thousandth of the pool is then measured
 /// to 2 %, however fragmented it is.
 const SAMPLES: u64 = 1 << 21;
-const MIN_STRIDE: u64 = 4096;
+const BLOCK: u64 = 4096;
 
 /// For each sampled address, the lowest rank of the holders that have it.
 #[derive(Debug)]
@@ -16,14 +16,9 @@ pub(super) struct Claims {
 
 impl Claims {
     pub(super) fn new(pool_used_bytes: u64) -> Self {
-        let stride = pool_used_bytes / SAMPLES;
         Self {
-            // An odd stride cannot fall in step with a pattern of allocations.
-            stride: if stride > MIN_STRIDE {
-                stride | 1
-            } else {
-                MIN_STRIDE
-            },
+            // An odd number of blocks cannot fall in step with allocations, whose sizes are powers of two.
+            stride: ((pool_used_bytes / SAMPLES / BLOCK) | 1) * BLOCK,
             owners: HashMap::new(),
         }
     }
@@ -33,9 +28,9 @@ impl Claims {
         let end = address.saturating_add(bytes);
         // The pool has grown since its size was read.
         while self.owners.len() as u64 + bytes / self.stride > 2 * SAMPLES {
-            self.stride *= 2;
-            let halved = self.owners.drain().filter(|(sample, _)| sample % 2 == 0);
-            self.owners = halved.map(|(sample, rank)| (sample / 2, rank)).collect();
+            self.stride *= 3;
+            let kept = self.owners.drain().filter(|(sample, _)| sample % 3 == 0);
+            self.owners = kept.map(|(sample, rank)| (sample / 3, rank)).collect();
         }
         for sample in address.div_ceil(self.stride)..end.div_ceil(self.stride) {
             let owner = self.owners.entry(sample).or_insert(rank);

@@ -108,20 +108,21 @@ impl ReplicaStore {
     }
 }
 
-/// Claims the extents that a file shares with others, and returns the rest of its space.
+/// Claims the extents that a file shares with others, and returns the size of the rest. The file's number of blocks would
+/// include those that XFS reserves for later copies.
 fn claim_shared(file: &File, rank: u32, claims: &mut Claims) -> io::Result<u64> {
-    let (size, mut rest) = (file.metadata()?.len(), file::allocated_bytes(file)?);
+    let (size, mut rest) = (file.metadata()?.len(), 0);
     for start in (0..size.div_ceil(WINDOW_BYTES)).map(|window| window * WINDOW_BYTES) {
         let extents = match extent_map::mappings(file, start..size.min(start + WINDOW_BYTES)) {
             // Such a file system shares nothing.
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => break,
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => return file::allocated_bytes(file),
             extents => extents?,
         };
         for extent in extents {
-            if let Some(address) = extent.shared_at {
-                let bytes = extent.range.end - extent.range.start;
-                claims.claim(rank, address, bytes);
-                rest = rest.saturating_sub(bytes);
+            let bytes = extent.range.end - extent.range.start;
+            match extent.shared_at {
+                Some(address) => claims.claim(rank, address, bytes),
+                None => rest += bytes,
             }
         }
     }
