@@ -73,6 +73,7 @@ fn changes_grants(action: &Action) -> bool {
             | Action::HandOverBackups(_)
             | Action::DeleteRemote(_)
             | Action::ChangeSnapshotGrants(_)
+            | Action::GiveVolume(_)
             | Action::CreateTarget(_)
             | Action::ChangeTarget(_)
             | Action::DeleteTarget(_)

@@ -61,6 +61,12 @@ pub struct Description {
     /// The wrapped data key of an encrypted volume. The backup then holds its ciphertext.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrapped_key: Option<String>,
+    /// What a client has called the key that wraps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_name: Option<String>,
+    /// Since when the volume had that key, in RFC 3339.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_since: Option<String>,
     /// The volume had never been handed to a workload.
     pub unformatted: bool,
     /// The run that made the backup, if a schedule did.

@@ -125,6 +125,14 @@ fn resync_scrub_clone_and_restore_need_no_key() -> anyhow::Result<()> {
         }
         install_key(cluster, CLIENT, PASSPHRASE)?;
         for name in ["clone", "restored"] {
+            let (copy, source) = (
+                Volume::of(cluster, name).get()?,
+                Volume::of(cluster, "db1").get()?,
+            );
+            ensure!(
+                copy.key_name.is_some()
+                    && (copy.key_name, copy.key_since) == (source.key_name, source.key_since)
+            );
             image.check(&Volume::of(cluster, name).attach_socket()?)?;
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Snapshots that are granted to tenants, and volumes that change their tenant.
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
+use stor_api::client::Filter;
 use stor_tests::cluster::{self, CLIENT};
 use stor_tests::volume::Volume;
 
@@ -63,6 +64,14 @@ fn grant_allows_only_a_clone() -> anyhow::Result<()> {
         run("snapshot grant debian@13 b")?;
         ensure!(!run(&format!("snapshot list --granted -o json {a}"))?.contains("\"b\""));
         refused(cluster, &format!("snapshot restore debian@13 b.vm {b}"), "quota")?;
+        // A tenant that may not use the image's pool gets a copy.
+        run(&format!(
+            "pool create other --node s1 --dir {}",
+            cluster.scratch().join("other").display()
+        ))?;
+        run("tenant set b --quota 0 --pool other")?;
+        run(&format!("snapshot restore debian@13 b.vm --replicas 1 {b}"))?;
+        run("volume delete b.vm --yes")?;
         run("snapshot revoke debian@13 a")?;
         refused(
             cluster,
@@ -72,7 +81,17 @@ fn grant_allows_only_a_clone() -> anyhow::Result<()> {
         run("tenant delete b --yes")?;
         tenant(cluster, "b")?;
         ensure!(run("snapshot list --granted -o name")?.is_empty());
+        run("snapshot grant debian@13 a")?;
         run("volume delete debian --snapshots --yes")?;
+        let trash = cluster.run(cluster.client().deleted_volumes(&Filter::default()))?;
+        refused(
+            cluster,
+            &format!(
+                "snapshot restore {}@13 a.late {a}",
+                trash.first().context("the trash is empty")?.name
+            ),
+            "not found",
+        )?;
         clone.verify_and_detach(CLIENT, &clone.attach_socket()?, history)
     })
 }
@@ -105,7 +124,9 @@ fn given_volume_takes_its_snapshots_and_leaves_its_backups() -> anyhow::Result<(
         run("tenant set b --quota 0")?;
         refused(cluster, "volume give a.db b --name a.db --yes", "another tenant")?;
         ensure!(run("volume give a.db b --dry-run")?.contains("Claim db loses"));
+        run("snapshot grant a.db@monday a")?;
         run("volume give a.db b --yes")?;
+        ensure!(run("snapshot list --granted -o name")?.is_empty());
 
         ensure!(
             run(&format!("volume list -o name {a}"))?.is_empty()

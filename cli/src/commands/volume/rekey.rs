@@ -88,18 +88,23 @@ async fn rekey_one(
     (old, new, key_name): (&KeyFile, &KeyFile, Option<&str>),
 ) -> Result<(), Failure> {
     let object = format!("volume {name}");
-    let current = context.client.volume(name).await?.wrapped_key;
-    match new.open(&object, current.as_deref()) {
+    let volume = context.client.volume(name).await?;
+    let current = volume.wrapped_key;
+    let wrapped = match new.open(&object, current.as_deref()) {
+        Ok(_) if key_name.is_some() && key_name != volume.key_name.as_deref() => {
+            current.clone().unwrap_or_default()
+        }
         Ok(_) => {
             return context.out.done(
                 &Done::new("volume", name, "unchanged"),
                 &format!("volume {name} already has the new key, nothing was changed"),
             );
         }
-        Err(wrong) if wrong.exit == Exit::Unauthorized => {}
+        Err(wrong) if wrong.exit == Exit::Unauthorized => {
+            new.wrap(&old.open(&object, current.as_deref())?)?
+        }
         Err(failure) => return Err(failure),
-    }
-    let wrapped = new.wrap(&old.open(&object, current.as_deref())?)?;
+    };
     let rekey = Rekey {
         old_wrapped_key: current.unwrap_or_default(),
         new_wrapped_key: wrapped,

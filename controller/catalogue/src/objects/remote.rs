@@ -11,6 +11,7 @@ use crate::Time;
 use crate::context::{Apply, ApplyResult, count, expect_revision};
 use crate::db::{Json, Loading, Result, json, malformed, query, statements};
 use crate::feature_version::GRANTED_ACCESS;
+use crate::feature_version::NAMED_KEYS;
 use crate::objects::backup::FORGET_DELETED_BACKUPS;
 use crate::objects::{mirror, schedule};
 use crate::outcome::{Kind, Object, Outcome};
@@ -164,7 +165,14 @@ impl Apply<'_> {
             Some(expect),
             remote.revision,
         )?;
-        self.store_remote(spec, ("remote-changed", "changed")).await?;
+        let is_rewrapped =
+            self.feature_version >= NAMED_KEYS && remote.spec.settings.passphrase != spec.settings.passphrase;
+        let verb = if is_rewrapped {
+            "given a new passphrase"
+        } else {
+            "changed"
+        };
+        self.store_remote(spec, ("remote-changed", verb)).await?;
         // Running jobs get the new settings and rate limit.
         self.touch_all().await?;
         Ok(Outcome::Changed)

@@ -152,6 +152,8 @@ impl Apply<'_> {
             description.properties.clone_from(&volume.properties);
             description.sector_size = volume.format.sector_size;
             description.wrapped_key.clone_from(&volume.format.wrapped_key);
+            description.key_name.clone_from(&volume.format.key_name);
+            description.key_since = volume.format.key_since.as_ref().map(ToString::to_string);
             self.add_configuration(&volume, job.1, &mut description).await?;
         }
         self.insert_backup_job(job, &Task::Backup(description)).await

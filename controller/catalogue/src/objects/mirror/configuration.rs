@@ -229,7 +229,7 @@ impl Apply<'_> {
                 name: volume.name.clone(),
                 old: own.clone(),
                 new: key.clone(),
-                key_name: None,
+                key_name: new.key_name.clone(),
             })
             .await?;
         }

@@ -14,7 +14,10 @@ use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
     GRANTS = "SELECT snapshot, tenant FROM snapshot_grants";
-    IS_GRANTED = "SELECT EXISTS (SELECT 1 FROM snapshot_grants WHERE snapshot = ? AND tenant = ?)";
+    /// A grant rests while the volume is in the trash.
+    IS_GRANTED = "SELECT EXISTS (SELECT 1 FROM snapshot_grants g JOIN snapshots s ON s.id = g.snapshot \
+        WHERE g.snapshot = ? AND g.tenant = ? \
+        AND NOT EXISTS (SELECT 1 FROM volumes WHERE id = s.volume AND trash ->> 'since' IS NOT NULL))";
     GRANT = "INSERT OR IGNORE INTO snapshot_grants VALUES (?, ?)";
     /// `?2` selects one snapshot, or with NULL all of them.
     pub(crate) REVOKE_SNAPSHOTS = "DELETE FROM snapshot_grants WHERE tenant = ?1 AND (?2 IS NULL OR snapshot = ?2)";

@@ -11,7 +11,7 @@ use crate::db::{query, statements};
 use crate::feature_version::NAMED_CAUSES;
 use crate::objects::replica::{INSERT_REPLICA, INSERT_UNSYNCED_REPLICA, NEXT_REPLICA};
 use crate::objects::snapshot;
-use crate::objects::volume::{self, VolumePhase};
+use crate::objects::volume::{self, Intent, VolumePhase};
 use crate::outcome::{Kind, Object, Outcome};
 
 statements! {
@@ -170,7 +170,11 @@ impl Apply<'_> {
         let sources = if transfer {
             // Transferred snapshot replicas take their numbers from the snapshot's volume, which must be
             // verified.
-            self.require_verified(snapshot.volume).await?;
+            // With a grant, the issuer cannot see that volume.
+            let source = volume::volume(self.conn, snapshot.volume).await?;
+            source
+                .ok_or_else(|| snapshot.object().not_found())?
+                .ensure_may(Intent::Rely)?;
             vec![None; new.placements.len()]
         } else {
             restore.sources.clone()

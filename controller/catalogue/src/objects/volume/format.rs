@@ -16,7 +16,7 @@ impl Apply<'_> {
     pub(crate) async fn set_format(&mut self, volume: VolumeId, format: &VolumeFormat) -> ApplyResult<()> {
         let mut format = format.clone();
         if self.feature_version < NAMED_KEYS {
-            format.key_name = None;
+            (format.key_name, format.key_since) = (None, None);
         } else if format.wrapped_key.is_some() {
             format.key_since.get_or_insert_with(|| self.at.clone());
         }
@@ -34,7 +34,11 @@ impl Apply<'_> {
             sector_size: volume.format.sector_size,
             wrapped_key: Some(key.to_owned()),
             key_name,
-            key_since: None,
+            key_since: volume
+                .format
+                .key_since
+                .clone()
+                .filter(|_| volume.format.wrapped_key.as_deref() == Some(key)),
         };
         self.set_format(volume.row.volume, &format).await
     }
@@ -47,9 +51,11 @@ impl Apply<'_> {
             key_name,
         } = args;
         let (volume, object) = self.volume_to_change(name, None).await?;
+        let is_renamed =
+            self.feature_version >= NAMED_KEYS && key_name.is_some() && *key_name != volume.format.key_name;
         let state = match volume.format.wrapped_key.as_deref() {
-            Some(current) if current == new => return Ok(Outcome::Unchanged),
-            Some(current) if current == old => None,
+            Some(current) if current == new && !is_renamed => return Ok(Outcome::Unchanged),
+            Some(current) if current == old || current == new => None,
             Some(_) => Some("has been given another key since it was read"),
             None => Some("is not encrypted"),
         };

@@ -31,6 +31,7 @@ statements! {
     /// Neither tenant can restore such a group as a whole any more.
     BREAK_GROUPS = "UPDATE snapshots SET batch_incomplete = 1 WHERE batch IN (SELECT batch FROM snapshots s \
         WHERE volume = ?1 AND EXISTS (SELECT 1 FROM snapshots WHERE batch = s.batch AND volume <> ?1))";
+    REVOKE_GRANTS = "DELETE FROM snapshot_grants WHERE snapshot IN (SELECT id FROM snapshots WHERE volume = ?)";
     FORGET_BACKUPS = "DELETE FROM recent_backups WHERE volume = ?";
     DELETE_ANNOTATIONS = "DELETE FROM annotations WHERE kind = 'volume' AND name = ?1 \
         OR kind = 'snapshot' AND name > ?1 || '@' AND name < ?1 || 'A'";
@@ -71,6 +72,7 @@ impl Apply<'_> {
         self.run(SET_TENANT, (tenant, Json(spec), name.volume)).await?;
         self.run(SET_SNAPSHOT_TENANT, (tenant, name.volume)).await?;
         self.run(BREAK_GROUPS, name.volume).await?;
+        self.run(REVOKE_GRANTS, name.volume).await?;
         self.run(FORGET_BACKUPS, name.volume).await?;
         self.run(DELETE_ANNOTATIONS, &name.to).await?;
         let mut properties = volume.properties.clone();

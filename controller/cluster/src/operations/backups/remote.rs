@@ -164,7 +164,6 @@ pub fn change<'a>(
         // This comes last, because it cannot be undone if a test fails. After an interruption, a repeated request finds it done.
         if let Some(new) = new.clone().filter(|_| is_rewrapped) {
             remote_request::change_passphrase(ctx, &spec, new).await?;
-            warnings.push(OTHER_CLUSTERS.to_owned());
         }
         spec.settings.passphrase = new;
         let warning = (!warnings.is_empty()).then(|| warnings.join("; "));

@@ -233,7 +233,7 @@ pub(in crate::operations) async fn volume_for<'a>(
         checksums,
         near: BTreeMap::new(),
         nodes: BTreeSet::new(),
-        format: volume_format::check(source.sector_size, source.wrapped_key.clone())?,
+        format: volume_format::of_backup(source)?,
         data_bytes: record.data_bytes,
     };
     Ok(Wanted {

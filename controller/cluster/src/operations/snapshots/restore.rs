@@ -8,7 +8,7 @@ use stor_api::{name, size};
 use stor_catalogue::outcome::{Kind, Object};
 use stor_catalogue::snapshot::{self, CloneSpec, CloneVolume, Restore, Snapshot};
 use stor_catalogue::volume::{self, NewVolume, Placement, StoredVolumeSpec, Volume, VolumeFormat};
-use stor_catalogue::{Action, Outcome, Rejected};
+use stor_catalogue::{Action, Outcome, Rejected, tenant};
 use stor_decisions::placement;
 use stor_decisions::verdict::snapshot::{judge, readers, sources_to_check};
 use stor_replication::ids::{Lineage, VolumeId};
@@ -45,8 +45,7 @@ pub fn restore<'a>(
                     "a granted snapshot can only be restored alone",
                 ));
             }
-            // The class and the pools of the image are not meant for this tenant.
-            spec.class.get_or_insert_default();
+            inherit_only_the_pool(&mut view, (&named, tenant.as_deref()), &mut spec).await?;
         }
         spec.tenant = tenant;
         let (members, left_out) = group::snapshots(&mut view, named, scope).await?;
@@ -82,6 +81,24 @@ pub fn restore<'a>(
         let done = running.await?;
         Ok((done, names))
     })
+}
+
+/// The class of an image is not meant for its tenants. Its pool is, if they may use that, because a clone elsewhere is a copy.
+async fn inherit_only_the_pool(
+    view: &mut ReadView,
+    (image, tenant): (&Snapshot, Option<&str>),
+    spec: &mut RestoreSpec,
+) -> Result<()> {
+    let has_rules =
+        !spec.class.get_or_insert_default().is_empty() || spec.pool.is_some() || !spec.tags.is_empty();
+    let tenant = tenant::tenant(view.rows(), tenant.unwrap_or_default()).await?;
+    let allowed = tenant.map_or_default(|one| one.spec.pools);
+    if !has_rules && let Some(source) = volume::volume(view.rows(), image.volume).await? {
+        let class = class_of(view, &source.spec).await.ok().flatten();
+        let pool = placement::placement_spec(&source.spec, class.as_ref()).pool;
+        spec.pool = pool.filter(|pool| allowed.is_empty() || allowed.contains(pool));
+    }
+    Ok(())
 }
 
 /// Starts a clone. It is placed once its snapshot exists, and refused now if no placement could follow.

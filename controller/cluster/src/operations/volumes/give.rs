@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 use stor_api::objects::NewOwner;
 use stor_catalogue::Action;
+use stor_catalogue::schedule::{self, Target};
 use stor_catalogue::snapshot::{self, SnapshotFilter};
 use stor_catalogue::volume::GiveVolume;
 
@@ -39,17 +40,34 @@ pub fn give<'a>(
         )
         .await?;
         let snapshots = snapshot::snapshots(view.rows(), SnapshotFilter::Volume(name.volume)).await?;
+        let grants = snapshot::grants(view.rows()).await?;
+        let mut schedules = schedule::schedules(view.rows()).await?;
         drop(view);
         let mut steps = vec![format!("give volume {old} to tenant {tenant}, as {new}")];
-        steps.extend(
-            snapshots
-                .iter()
-                .map(|one| format!("give snapshot {} with it", one.full_name())),
-        );
+        for one in &snapshots {
+            let grants = if grants.contains_key(&one.id) {
+                ", and revoke its grants"
+            } else {
+                ""
+            };
+            steps.push(format!("give snapshot {} with it{grants}", one.full_name()));
+        }
+        schedules.retain(|one| one.spec.target == Target::Volume(old.to_owned()));
+        let notes = schedules
+            .iter()
+            .map(|one| format!("schedule {} follows the volume to tenant {tenant}", one.name));
         let action = Action::GiveVolume(GiveVolume {
             name,
             tenant: tenant.clone(),
         });
-        Ok((submit(ctx, options, Draft::new(action, steps)).await?, new))
+        Ok((
+            submit(
+                ctx,
+                options,
+                Draft::new(action, steps).with_notes(notes.collect()),
+            )
+            .await?,
+            new,
+        ))
     })
 }

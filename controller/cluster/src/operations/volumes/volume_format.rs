@@ -23,6 +23,21 @@ pub fn check(sector_size: Option<u32>, wrapped_key: Option<String>) -> Result<Vo
     })
 }
 
+/// The format of a volume that is restored from a backup. Its key is at least as old as the backup.
+pub fn of_backup(backup: &stor_backup::Description) -> Result<VolumeFormat> {
+    let mut format = check(backup.sector_size, backup.wrapped_key.clone())?;
+    if format.wrapped_key.is_some() {
+        let since = backup
+            .key_since
+            .as_ref()
+            .unwrap_or(&backup.created)
+            .parse::<jiff::Timestamp>();
+        format.key_since = since.ok().map(Into::into);
+        format.key_name = check_key_name(backup.key_name.clone()).unwrap_or_default();
+    }
+    Ok(format)
+}
+
 /// Validates a sector size. Returns `None` for the default, so that equivalent requests are equal.
 pub fn check_sector_size(bytes: Option<u32>) -> Result<Option<u32>> {
     let checked = bytes
