@@ -65,10 +65,9 @@ fn grant_allows_only_a_clone() -> anyhow::Result<()> {
         ensure!(!run(&format!("snapshot list --granted -o json {a}"))?.contains("\"b\""));
         refused(cluster, &format!("snapshot restore debian@13 b.vm {b}"), "quota")?;
         // A tenant that may not use the image's pool gets a copy.
-        run(&format!(
-            "pool create other --node s1 --dir {}",
-            cluster.scratch().join("other").display()
-        ))?;
+        let other = cluster.scratch().join("other");
+        std::fs::create_dir(&other)?;
+        run(&format!("pool create other --node s1 --dir {}", other.display()))?;
         run("tenant set b --quota 0 --pool other")?;
         run(&format!("snapshot restore debian@13 b.vm --replicas 1 {b}"))?;
         run("volume delete b.vm --yes")?;

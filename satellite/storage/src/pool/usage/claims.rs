@@ -12,6 +12,8 @@ const BLOCK: u64 = 4096;
 pub(super) struct Claims {
     stride: u64,
     owners: HashMap<u64, u32>,
+    /// The number of extents that were looked at.
+    pub(super) extents: u32,
 }
 
 impl Claims {
@@ -20,11 +22,13 @@ impl Claims {
             // An odd number of blocks cannot fall in step with allocations, whose sizes are powers of two.
             stride: ((pool_used_bytes / SAMPLES / BLOCK) | 1) * BLOCK,
             owners: HashMap::new(),
+            extents: 0,
         }
     }
 
     /// Records that a holder has `bytes` at the physical `address`.
     pub(super) fn claim(&mut self, rank: u32, address: u64, bytes: u64) {
+        self.extents = self.extents.saturating_add(1);
         let end = address.saturating_add(bytes);
         // The pool has grown since its size was read.
         while self.owners.len() as u64 + bytes / self.stride > 2 * SAMPLES {

@@ -1,7 +1,7 @@
 //! What the tenants use of a pool: the space of each replica and snapshot replica, and the I/O of each volume.
 //!
 //! A block that several of them share counts for the first in the leader's list, so the figures can be added up. Finding
-//! those blocks reads the pool's whole map of extents, which therefore takes at most 1 % of the time.
+//! those blocks reads the pool's whole map of extents, which therefore takes about 1 % of the time at most.
 
 mod claims;
 pub mod thin_dump;
@@ -21,15 +21,19 @@ use uuid::Uuid;
 use super::store::{Location, ReplicaStore};
 use claims::Claims;
 
-/// The pause after a scan, as a multiple of its duration.
-const PAUSE_FACTOR: u32 = 100;
-/// A scan that is shorter than this needs no pause.
-const CHEAP_SCAN: Duration = Duration::from_millis(100);
+/// The pause after a scan for each extent that it has listed, which takes about 3 µs. The duration of the scan would include
+/// its wait for other readers of the metadata.
+const PAUSE_PER_EXTENT: Duration = Duration::from_micros(300);
+/// The pause after a failed scan, as a multiple of its duration.
+const FAILURE_PAUSE_FACTOR: u32 = 10;
 /// The part of a file whose extents are in memory at a time.
 const WINDOW_BYTES: u64 = 4 << 30;
 
 /// A replica, or one of its snapshot replicas.
 pub type Holder = (VolumeId, ReplicaId, Option<SnapshotId>);
+
+/// The bytes of each holder, and the number of extents that were listed.
+type Scanned = (BTreeMap<Holder, u64>, u32);
 
 /// The last measurement of a pool.
 #[derive(Debug, Default)]
@@ -76,8 +80,12 @@ impl ReplicaStore {
         };
         let mut usage = lock(&self.1.usage);
         usage.is_scanning = false;
-        usage.not_before = Some(Instant::now() + start.elapsed().saturating_sub(CHEAP_SCAN) * PAUSE_FACTOR);
-        let error = found.map(|found| usage.bytes = found).err();
+        let pause = match &found {
+            Ok((_, extents)) => PAUSE_PER_EXTENT.saturating_mul(*extents),
+            Err(_) => start.elapsed() * FAILURE_PAUSE_FACTOR,
+        };
+        usage.not_before = Some(Instant::now() + pause);
+        let error = found.map(|(bytes, _)| usage.bytes = bytes).err();
         let error = error.map_or_default(|error| error.to_string());
         if error != usage.last_error && !error.is_empty() {
             let pool = self.location();
@@ -93,7 +101,7 @@ impl ReplicaStore {
         }
     }
 
-    fn scan_files(&self, holders: &[Holder], mut claims: Claims) -> io::Result<BTreeMap<Holder, u64>> {
+    fn scan_files(&self, holders: &[Holder], mut claims: Claims) -> io::Result<Scanned> {
         let mut exclusive = BTreeMap::new();
         for (rank, holder) in (0..).zip(holders) {
             match File::open(self.path_of_holder(*holder)) {
@@ -102,9 +110,9 @@ impl ReplicaStore {
                 Err(error) => return Err(error),
             }
         }
-        let shared = claims.into_bytes();
+        let (extents, shared) = (claims.extents, claims.into_bytes());
         let sum = |(rank, (holder, bytes))| (holder, bytes + shared.get(&rank).unwrap_or(&0));
-        Ok(exclusive.into_iter().map(sum).collect())
+        Ok((exclusive.into_iter().map(sum).collect(), extents))
     }
 }
 
@@ -120,9 +128,11 @@ fn claim_shared(file: &File, rank: u32, claims: &mut Claims) -> io::Result<u64> 
         };
         for extent in extents {
             let bytes = extent.range.end - extent.range.start;
-            match extent.shared_at {
-                Some(address) => claims.claim(rank, address, bytes),
-                None => rest += bytes,
+            if let Some(address) = extent.shared_at {
+                claims.claim(rank, address, bytes);
+            } else {
+                rest += bytes;
+                claims.extents = claims.extents.saturating_add(1);
             }
         }
     }

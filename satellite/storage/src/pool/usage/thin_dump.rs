@@ -14,8 +14,8 @@ use std::io::{self, BufRead};
 
 use quick_xml::events::Event;
 
-use super::Holder;
 use super::claims::Claims;
+use super::{Holder, Scanned};
 use crate::pool::lvm::ThinError;
 use crate::pool::lvm::metadata_snapshot::{self, SECTOR, number};
 use crate::pool::lvm::thin_volumes::{Part, ThinStore};
@@ -28,11 +28,7 @@ struct Ranks {
 }
 
 /// Returns the space of those `holders` that exist.
-pub(super) fn scan(
-    store: &ThinStore,
-    holders: &[Holder],
-    claims: Claims,
-) -> Result<BTreeMap<Holder, u64>, ThinError> {
+pub(super) fn scan(store: &ThinStore, holders: &[Holder], claims: Claims) -> Result<Scanned, ThinError> {
     let volumes = store.volumes()?.0.into_iter().filter(|lv| lv.pool == store.pool);
     let ids: BTreeMap<String, u32> = volumes.filter_map(|lv| Some((lv.name, lv.thin_id?))).collect();
     let (mut ranks, mut present) = (Ranks::default(), Vec::new());
@@ -63,9 +59,9 @@ pub(super) fn scan(
             dump(first)
         }
     })?;
-    let bytes = claims.into_bytes();
+    let (extents, bytes) = (claims.extents, claims.into_bytes());
     let with_bytes = |(rank, holder)| (holder, bytes.get(&rank).copied().unwrap_or(0));
-    Ok(present.into_iter().map(with_bytes).collect())
+    Ok((present.into_iter().map(with_bytes).collect(), extents))
 }
 
 /// Passes the rank, the address and the length of each mapping whose rank is known, and learns the ranks of the definitions.
