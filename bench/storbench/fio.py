@@ -97,18 +97,19 @@ class Load:
             raise Failure(
                 f"fio failed on {self.target.name}: {(self.scratch / 'log').read_text()}{text[:500]}"
             )
-        side = max(job["read"], job["write"], key=lambda side: side["total_ios"])
-        if not side["total_ios"]:
+        sides = job["read"], job["write"]
+        side, requests = max(sides, key=lambda one: one["total_ios"]), sum(one["total_ios"] for one in sides)
+        if not requests:
             raise Failure(f"fio completed no request on {self.target.name}")
         return Result(
-            requests=side["total_ios"],
-            iops=side["iops"],
-            mib_per_s=side["bw_bytes"] / 2**20,
+            requests=requests,
+            iops=sum(one["iops"] for one in sides),
+            mib_per_s=sum(one["bw_bytes"] for one in sides) / 2**20,
             p99_us=side["clat_ns"]["percentile"]["99.000000"] / 1e3,
             max_us=side["lat_ns"]["max"] / 1e3,
-            client_us=(job["usr_cpu"] + job["sys_cpu"]) / 100 * job["job_runtime"] * 1e3 / side["total_ios"],
-            server_us=servers / side["total_ios"] * 1e6,
-            engine_us=engine / side["total_ios"] * 1e6,
+            client_us=(job["usr_cpu"] + job["sys_cpu"]) / 100 * job["job_runtime"] * 1e3 / requests,
+            server_us=servers / requests * 1e6,
+            engine_us=engine / requests * 1e6,
         )
 
 

@@ -4,6 +4,7 @@ Every target has a filled volume on the same disk; Stor and Ceph keep two replic
 take turns in short runs of a job. A ratio is the median of the rounds' ratios.
 
 Jobs: randwrite-DEPTH and randread-DEPTH (4 KiB), write-DEPTH and read-DEPTH (128 KiB), through an NBD socket.
+randrw and rw mix reads and writes. A suffix such as -64k sets the size, and -flush flushes each write.
 With the prefix device-, they use a kernel device, as pgbench does. Those jobs need root and omit the peers.
 """
 
@@ -41,6 +42,7 @@ MODES = {
     "encrypted": Mode("encrypted"),
     "tls": Mode("TLS", all_builds=True),
     "unpolled": Mode("no polling", cluster.NO_POLLING),
+    "three": Mode("three replicas", all_builds=True),
     "unchecked": Mode("no checksums"),
     # The smallest cache has the checksums of 1 GiB.
     "cold": Mode("cold cache", {"STOR_CHECKSUM_CACHE": "1Mi"}),
@@ -49,6 +51,7 @@ MODE_PAIRS = [
     ("tls", "plain"),
     ("tls", "unpolled"),
     ("tls", "unchecked"),
+    ("three", "tls"),
     ("encrypted", "tls"),
     ("cold", "unchecked"),
 ]
@@ -101,7 +104,8 @@ def label(build: Build, mode: str) -> str:
 
 def attach(stack: ExitStack, stor: cluster.Cluster, mode: str, access: str, size: int) -> fio.Target:
     volume, name = f"{mode}-{access}", label(stor.build, mode)
-    stor.create(volume, size, encrypted=mode == "encrypted", checksums=mode != "unchecked")
+    replicas = 3 if mode == "three" else 2
+    stor.create(volume, size, replicas, encrypted=mode == "encrypted", checksums=mode != "unchecked")
     return (
         stor.attach(volume, label=name)
         if access == "socket"
@@ -158,7 +162,7 @@ def run(args: argparse.Namespace, builds: list[Build], work: Path) -> Outcome:
     ]
     sizes = {job.access: postgres.SIZE if job.access == "database" else args.size for job in jobs}
     peers = peers if "socket" in sizes else []
-    space = 2 * len(variants) * sum(sizes.values())
+    space = 3 * len(variants) * sum(sizes.values())
     options.require_space(work, space + sum(PEERS[name].space(args.size) for name in peers))
     with ExitStack() as stack:
         # Raft's heartbeats would add to the figures per request, but the memory limit is for a full cluster.

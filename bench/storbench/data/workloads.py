@@ -5,9 +5,16 @@ import os
 import re
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from .. import fio
 from . import comparison, postgres
+
+
+class Shape(NamedTuple):
+    pattern: str
+    block_kib: int
+    depth: int
 
 
 @dataclass(frozen=True)
@@ -17,12 +24,15 @@ class Job:
     name: str
     title: str
     access: str
-    shape: tuple[str, int, int] | None = None
+    shape: Shape | None = None
+    is_flushed: bool = False
 
     def run(self, args: argparse.Namespace, target: fio.Target) -> fio.Result:
         if not self.shape:
             return postgres.pgbench(target, args.seconds)
-        result = fio.run(target, fio.timed(*self.shape, args.size, args.seconds))
+        result = fio.run(
+            target, {**fio.timed(*self.shape, args.size, args.seconds), "fsync": +self.is_flushed}
+        )
         if target.cached_file:
             # Otherwise its writeback would slow the next target.
             with target.cached_file.open("rb") as file:
@@ -36,16 +46,20 @@ class Job:
 def job(name: str) -> Job:
     if name == "pgbench":
         return Job(name, f"pgbench, {postgres.CLIENTS} clients", "database")
-    if not (match := re.fullmatch(r"(device-)?((rand)?(?:read|write))-([1-9]\d*)", name)):
+    form = r"(device-)?((rand)?(?:read|write|rw))-([1-9]\d*)(?:-([1-9]\d*)k)?(-flush)?"
+    if not (match := re.fullmatch(form, name)):
         raise argparse.ArgumentTypeError(
-            f"{name!r} is not a job such as randread-1, device-write-16 or pgbench"
+            f"{name!r} is not a job such as randread-1, device-write-16, randrw-8-64k or pgbench"
         )
-    device, pattern, is_random, depth = match.groups()
-    block_kib = 4 if is_random else 128
+    device, pattern, is_random, depth, size, flush = match.groups()
+    block_kib = int(size or (4 if is_random else 128))
+    kind = pattern.replace("rand", "random ").replace("rw", "mix")
     title = (
-        f"{block_kib} KiB {pattern.replace('rand', 'random ')}, depth {depth}{', device' if device else ''}"
+        f"{block_kib} KiB {kind}, depth {depth}{', flushed' if flush else ''}{', device' if device else ''}"
     )
-    return Job(name, title, "device" if device else "socket", (pattern, block_kib, int(depth)))
+    return Job(
+        name, title, "device" if device else "socket", Shape(pattern, block_kib, int(depth)), bool(flush)
+    )
 
 
 def jobs(names: str) -> list[Job]:
