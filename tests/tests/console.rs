@@ -76,6 +76,11 @@ fn actions_on_several_volumes() -> anyhow::Result<()> {
 }
 
 #[test]
+fn volumes_are_known_by_their_claims() -> anyhow::Result<()> {
+    run_script("claims.mjs")
+}
+
+#[test]
 fn maintenance_shows_its_progress() -> anyhow::Result<()> {
     run_script("maintenance.mjs")
 }

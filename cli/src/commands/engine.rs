@@ -207,6 +207,7 @@ fn table(engines: &[Engine]) -> Table {
             (Some(_), true) => Cell::new("yes", Tone::Warn),
             (Some(_), false) => Cell::new("no", Tone::Good),
         },
+        "CLAIM" optional => engine.claim.clone().unwrap_or_default(),
         "REASON" optional => engine.reason.clone(),
     }
 }

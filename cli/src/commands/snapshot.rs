@@ -230,11 +230,9 @@ fn copy_state_with_progress(copy: &SnapshotCopy, size: u64) -> String {
 
 /// Sums a size over the snapshot replicas that have reported it. Returns `-` if none has.
 fn sum(snapshot: &Snapshot, size_of_copy: impl Fn(&SnapshotCopy) -> Option<u64>) -> String {
-    let reported: Vec<u64> = snapshot.copies.iter().filter_map(size_of_copy).collect();
-    if reported.is_empty() {
-        return "-".to_owned();
-    }
-    size::format(reported.iter().sum())
+    snapshot
+        .sum(size_of_copy)
+        .map_or_else(|| "-".to_owned(), size::format)
 }
 
 fn table(snapshots: &[Snapshot]) -> Table {
@@ -251,6 +249,7 @@ fn table(snapshots: &[Snapshot]) -> Table {
         "EXCLUSIVE" right => sum(snapshot, |copy| copy.own_bytes),
         "REFERENCED" right => sum(snapshot, |copy| copy.allocated_bytes),
         "CREATED" left => short_time(&snapshot.created),
+        "CLAIM" optional => snapshot.claim.clone().unwrap_or_default(),
         "REASON" optional => snapshot.reason.clone(),
     }
 }
@@ -258,6 +257,7 @@ fn table(snapshots: &[Snapshot]) -> Table {
 fn describe(snapshot: &Snapshot) -> String {
     let mut fields = Fields::default();
     fields
+        .optional("Claim", snapshot.claim.as_deref().unwrap_or_default())
         .field("Snapshot", format!("{}@{}", snapshot.volume, snapshot.name))
         .field("Id", snapshot.id.as_str())
         .field("Size", size::format(snapshot.size_bytes))
@@ -294,6 +294,7 @@ mod tests {
             copied_bytes: None,
         };
         Snapshot {
+            claim: None,
             volume: "db1".into(),
             name: "before-upgrade".into(),
             id: "0191d5b4-0000-7000-8000-000000000001".into(),

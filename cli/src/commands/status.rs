@@ -3,6 +3,7 @@
 
 pub(crate) mod check;
 
+use stor_api::kubernetes::label;
 use stor_api::objects::{Check, ControllerRole, Health, Severity, Status};
 use stor_api::size;
 use stor_input::text::printable;
@@ -41,7 +42,7 @@ fn render(status: &Status) -> String {
     };
     line(&mut text, "health", &health);
     for check in &status.checks {
-        health_check(&mut text, check);
+        health_check(&mut text, check, status);
     }
 
     if !is_of_tenant(status) {
@@ -118,7 +119,7 @@ fn line(text: &mut String, label: &str, value: &str) {
     text.extend([format!("    {label:<LABEL_WIDTH$}{value}\n")]);
 }
 
-fn health_check(text: &mut String, check: &Check) {
+fn health_check(text: &mut String, check: &Check, status: &Status) {
     let tone = match check.severity {
         Severity::Info => Tone::Faint,
         Severity::Warning => Tone::Warn,
@@ -136,7 +137,7 @@ fn health_check(text: &mut String, check: &Check) {
             .objects
             .iter()
             .take(6)
-            .cloned()
+            .map(|object| label(object, status.claim_of(object)))
             .collect::<Vec<_>>()
             .join(", ");
         if total > 6 {
@@ -215,6 +216,7 @@ mod tests {
             lag: None,
         };
         Status {
+            claims: std::collections::BTreeMap::new(),
             cluster_name: Some("berlin".into()),
             cluster_id: "0191d5b4-0000-7000-8000-00000000abcd".into(),
             version: "0.1.0".into(),

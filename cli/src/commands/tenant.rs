@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use serde_json::Value;
 use stor_api::client::Filter;
 use stor_api::objects::{Tenant, TokenRole, TokenSpec};
 use stor_api::{calls, size};
@@ -118,7 +117,6 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
             let lookup = client.tenant(&name).await;
             let existing =
                 if_exists.check_lookup(&format!("tenant {name}"), lookup, |one| Some(&one.created))?;
-            note_missing_pools(context, settings.get("pools")).await;
             if kubernetes {
                 let creation = settings.calls(&name, None).pop();
                 return kubernetes::print_values(context, &name, creation, secret_file.as_deref()).await;
@@ -141,7 +139,6 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
         TenantVerb::Describe { name } => describe(context, &name).await,
         TenantVerb::Set { name, settings } => {
             let before = ChangedSettings::<Tenant>::current(context, &name).await?;
-            note_missing_pools(context, settings.get("pools")).await;
             let tenant: Tenant = settings.send(context, &name, Some(&before)).await?;
             context
                 .out
@@ -166,23 +163,6 @@ pub(crate) async fn run(context: &Context, verb: TenantVerb) -> Result<(), Failu
             token::create_and_output(context, spec, file.as_deref()).await
         }
         TenantVerb::JoinToken { name } => join_token(context, &name).await,
-    }
-}
-
-/// A pool may be created after its tenant, so an unknown name is not an error.
-async fn note_missing_pools(context: &Context, names: Option<&Value>) {
-    if let Some(Value::Array(names)) = names
-        && let Ok(pools) = context.client.pools().await
-    {
-        for name in names
-            .iter()
-            .filter_map(Value::as_str)
-            .filter(|name| pools.iter().all(|pool| pool.name != **name))
-        {
-            context.out.remark(&format!(
-                "pool {name} does not exist yet; see `storctl pool list`"
-            ));
-        }
     }
 }
 

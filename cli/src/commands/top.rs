@@ -1,6 +1,7 @@
 //! `storctl top`: live I/O by volume, tenant, node and pool.
 
 use clap::Args;
+use stor_api::kubernetes::label;
 use stor_api::objects::{IoRates, IoReport, NamedIo, PoolLoad};
 use stor_api::size;
 
@@ -83,7 +84,7 @@ fn table(title: &'static str, entries: &[NamedIo]) -> Table {
         Column::right("ERRORS/S"),
     ]);
     for entry in entries {
-        table.row(cells(&entry.name, &entry.rates));
+        table.row(cells(&label(&entry.name, entry.claim.as_deref()), &entry.rates));
     }
     table
 }

@@ -141,6 +141,7 @@ fn volume(state: VolumeState) -> Volume {
         view_ends: None,
         scrub: None,
         replicas: vec![Replica {
+            claim: None,
             leaving: false,
             replaces: None,
             volume: "db1".into(),
@@ -181,6 +182,7 @@ fn volume(state: VolumeState) -> Volume {
         schedules: Vec::new(),
         standby: false,
         restore_incomplete: false,
+        restore_snapshot: None,
         effective_limits: None,
         rules: None,
         outdated_rules: Vec::new(),
@@ -198,6 +200,7 @@ fn volume_response(state: VolumeState) -> (u16, String) {
 fn attached(state: AttachmentState) -> (u16, String) {
     let mut volume = volume(VolumeState::Healthy);
     volume.attachments.push(Attachment {
+        claim: None,
         volume: "db1".into(),
         node: "k1".into(),
         transport: "fuse".into(),

@@ -8,7 +8,6 @@ const REQUEST_TIMEOUT_MS = 20000;
 const STALL_WARNING_MS = 5000;
 const TYPING_DELAY_MS = 250;
 const CONTROLLERS_INTERVAL_MS = 60000;
-const ESSENTIAL_COLUMN = /^(Name|Node|State|Reason|Differences|Use$)/;
 
 /** Counts requests, so that a late response never replaces a newer one. */
 let latestRequest = 0;
@@ -56,13 +55,21 @@ function showLoggedOut(hasEnded) {
   banner.hidden = !hasEnded;
 }
 
-/** Gives the open form the CSRF token of the new session, if there is one. Every role may open that page. */
-async function resumeForm() {
-  const result = await load("/ui/classes").catch(() => null);
-  const token = result?.page.querySelector("input[name=csrf]")?.getAttribute("value");
-  if (!token) return;
+/**
+ * Gives the forms the CSRF token of a fetched page. Returns whether it is that of a new session.
+ * @param {Document | undefined} page
+ */
+function takeToken(page) {
+  const [old, token] = [document, page].map((one) => one?.querySelector("input[name=csrf]")?.getAttribute("value"));
+  if (!token) return false;
   document.querySelectorAll("input[name=csrf]").forEach((input) => input.setAttribute("value", token));
   showLoggedOut(false);
+  return token !== old;
+}
+
+/** Continues with the new session, if there is one. Every role may open that page. */
+async function resumeForm() {
+  takeToken((await load("/ui/classes").catch(() => null))?.page);
 }
 
 /**
@@ -74,11 +81,11 @@ function patch(current, fresh) {
   if (current.isEqualNode(fresh) || current instanceof HTMLFormElement && fresh instanceof HTMLFormElement) {
     return;
   }
-  // A link with another target is replaced, so that the focus does not stay on a button for another object.
+  // A link with another target is replaced, so that the focus does not stay on a button for another object. So is a menu.
   if (
     !(current instanceof Element && fresh instanceof Element) ||
     current.nodeName !== fresh.nodeName ||
-    current.getAttribute("href") !== fresh.getAttribute("href")
+    ["href", "id"].some((name) => current.getAttribute(name) !== fresh.getAttribute(name))
   ) {
     current.parentNode?.replaceChild(fresh, current);
     return;
@@ -109,16 +116,17 @@ function update(id, page) {
   fitTables();
 }
 
-/** Hides the columns of each table from right to left until it fits. Names, states, reasons and buttons stay. */
+/** Hides the minor columns of each table from right to left until it fits. If it still does not, each row becomes a block. */
 function fitTables() {
   for (const table of document.querySelectorAll("table")) {
+    const fits = () => table.offsetWidth <= (table.parentElement?.clientWidth ?? 0);
     const columns = [...(table.rows[0]?.cells ?? [])].map((_, index) => [...table.rows].map((row) => row.cells[index]));
+    table.classList.remove("stacked");
     columns.flat().forEach((cell) => cell?.removeAttribute("hidden"));
-    for (const cells of table.closest(".log") ? [] : columns.slice(1).reverse()) {
-      if (table.offsetWidth <= (table.parentElement?.clientWidth ?? 0)) break;
-      const stays = ESSENTIAL_COLUMN.test(cells[0]?.textContent ?? "") || cells.some((cell) => cell?.querySelector(".button"));
-      if (!stays) cells.forEach((cell) => cell?.setAttribute("hidden", ""));
+    for (const cells of columns.filter(([head]) => head?.hasAttribute("data-minor")).reverse()) {
+      if (!fits()) cells.forEach((cell) => cell?.setAttribute("hidden", ""));
     }
+    table.classList.toggle("stacked", !fits());
   }
 }
 
@@ -230,7 +238,10 @@ function showOutdated(isOutdated) {
   document.querySelector("form.action button.primary")?.toggleAttribute("disabled", isOutdated);
 }
 
-/** @param {HTMLFormElement} form */
+/**
+ * @param {HTMLFormElement} form
+ * @returns {Promise<void>}
+ */
 async function applyInput(form) {
   if (form.classList.contains("filters")) {
     history.replaceState(null, "", `?${values(form)}`);
@@ -241,6 +252,7 @@ async function applyInput(form) {
     const body = values(form);
     body.set("intent", "preview");
     const result = await load(form.action, { method: "POST", body }).catch(() => undefined);
+    if (takeToken(result?.page)) return applyInput(form);
     const hasPreview = Boolean(result?.page.getElementById("preview"));
     if (result && hasPreview) {
       update("preview", result.page);

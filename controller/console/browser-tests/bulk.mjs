@@ -7,7 +7,7 @@ const shown = (read) => BOTH.map((name) => read(json(`volume show ${name}`)));
 
 async function select(page, names) {
   await page.goto("/ui/volumes");
-  for (const name of names) await page.getByLabel(`Select ${name}`, { exact: true }).check();
+  for (const name of names) await page.locator(`[form=selection][value=${name}]`).check();
 }
 
 async function actOnBoth(page, label, values = {}) {
@@ -21,13 +21,13 @@ async function actOnBoth(page, label, values = {}) {
 
 async function selectionFollowsTheNames(page) {
   await select(page, []);
-  await page.locator("#selection button:disabled", { hasText: "Delete" }).waitFor();
+  await page.locator("#selection button:disabled", { hasText: "Back up" }).waitFor();
   await select(page, BOTH);
   // The new volume moves every row down.
   shell("storctl volume create a 1Mi");
   await sees(page, ".pager", "of 4");
-  assert.deepEqual(await page.locator("td :checked").evaluateAll((all) => all.map((box) => box.value)), BOTH);
-  await sees(page, "tr", /db1\s*healthy\s*shop\/data\s*16.0 MiB\s*[\d.]+ (Ki)?B/);
+  assert.deepEqual(await page.locator("td :checked").evaluateAll((all) => all.map((box) => box.value).sort()), BOTH);
+  await sees(page, "tr", /shop\/data db1\s*healthy\s*16.0 MiB\s*[\d.]+ (Ki)?B/);
   await inspect(page, "bulk-selection");
   await page.getByLabel("Select all").check();
   await sees(page, "output", "4 selected");
@@ -52,7 +52,7 @@ async function changeBoth(page) {
   }
   await actOnBoth(page, "Take snapshot", { Name: "one" });
   await follow(page, "Snapshots");
-  await sees(page, "tbody", /db1@one\s*ready.*db2@one\s*ready\s*[\d.]+ (Ki)?B\s*16.0 MiB/s);
+  await sees(page, "tbody", /shop\/data db1\s*one\s*ready.*db2\s*one\s*ready.*[\d.]+ (Ki)?B\s*16.0 MiB/s);
   await actOnBoth(page, "Back up", { Name: "one", Remote: "nas" });
   await follow(page, "Backups");
   for (const name of BOTH) await sees(page, "tr", new RegExp(`${name}@one.*done`, "s"));
@@ -65,10 +65,12 @@ async function deleteDespiteOneRefusal(page) {
   shell("storctl volume set a --protect");
   await select(page, ["a", ...BOTH]);
   await press(page, "Delete");
-  await sees(page, "#preview tr", /db1.*snapshot/s);
-  assert.deepEqual(await page.locator("form .chip").allInnerTexts(), ["a", ...BOTH]);
+  await sees(page, "#preview li", /refused.*db1.*snapshot/s);
+  await sees(page, "#preview", /In this form, --snapshots is “Also delete/);
+  assert.deepEqual(await page.locator("form .chip").allTextContents(), ["a", ...BOTH]);
   await fill(page, { "Also delete": true, "To confirm": "db1" });
   await sees(page, ".command", "storctl volume delete db2 --snapshots");
+  await sees(page, "#preview .sum", "2 to delete, 1 refused");
   await inspect(page, "bulk-form");
   await press(page, "Delete");
   await sees(page, ".notice", "Nothing was changed");
@@ -76,7 +78,7 @@ async function deleteDespiteOneRefusal(page) {
   await fill(page, { "To confirm": "3 volumes" });
   await press(page, "Delete");
   await sees(page, "h1", "2 of 3 accepted");
-  await sees(page, "tbody", /^a.*protected.*db1\s*accepted\s*db2\s*accepted$/s);
+  await sees(page, ".results", /^refused a.*protected.*accepted shop\/data db1\s*accepted db2$/s);
   await inspect(page, "bulk-result");
   await follow(page, "Done");
   await sees(page, ".pager", "of 2");

@@ -93,7 +93,7 @@ async function volume(page) {
   await sees(page, "dl", /Checksums\s*off/);
   shell("storctl snapshot create db1@last");
   await act(page, "Delete volume, keep snapshots", { "To confirm": "db1" });
-  await sees(page, "tr", /db1@last\s*ready/);
+  await sees(page, "tr", /db1\s*last\s*ready/);
   assert.ok(json("volume show db1").retired);
 }
 

@@ -4,7 +4,7 @@ import { execFileSync } from "node:child_process";
 import { existsSync, readFileSync } from "node:fs";
 import { chromium } from "playwright-core";
 
-const WIDE = { width: 1360, height: 800 };
+const WIDE = { width: 1366, height: 800 };
 
 export const directory = process.env.STOR_TEST_DIRECTORY;
 export const origin = process.env.STOR_URL;
@@ -24,7 +24,7 @@ export async function withBrowser(test) {
   const browser = await chromium.launch({ executablePath: candidates.find(existsSync) });
   const errors = [];
   const open = async (options = {}) => {
-    const page = await browser.newPage({ ignoreHTTPSErrors: true, baseURL: origin, viewport: WIDE, ...options });
+    const page = await (await browser.newContext({ ignoreHTTPSErrors: true, baseURL: origin, viewport: WIDE, ...options })).newPage();
     page.setDefaultTimeout(Number(process.env.STOR_TEST_PAGE_TIMEOUT_MS ?? 90_000));
     page.on("pageerror", (error) => errors.push(error.message));
     page.on("dialog", (dialog) => errors.push(`dialog: ${dialog.message()}`));
@@ -60,8 +60,16 @@ export async function act(page, label, values = {}, scope = page) {
   await press(page, label);
 }
 
-export const follow = (scope, name) => scope.getByRole("link", { name, exact: true }).first().click();
-export const press = (page, name) => page.getByRole("button", { name, exact: true }).click();
+/** Clicks the first control with this role and name, after opening the menu that has it. */
+async function click(scope, role, name) {
+  const control = scope.getByRole(role, { name, exact: true, includeHidden: true }).first();
+  const menu = await control.evaluate((element) => element.closest("[popover]:not(:popover-open)")?.id);
+  if (menu) await control.page().locator(`[popovertarget=${menu}]`).click();
+  await control.click();
+}
+
+export const follow = (scope, name) => click(scope, "link", name);
+export const press = (page, name) => click(page, "button", name);
 
 export async function fill(page, values) {
   for (const [label, value] of Object.entries(values)) {
@@ -75,18 +83,24 @@ export async function fill(page, values) {
 /** Waits, without reloading, until an element that matches `selector` contains `text`. */
 export const sees = (page, selector, text) => page.locator(selector, { hasText: text }).first().waitFor();
 
-/** Checks that the page fits a narrow screen. With STOR_SCREENSHOTS=DIR, saves it in both themes. */
+/** Checks that the page and its tables fit a laptop, a tablet and a phone. With STOR_SCREENSHOTS=DIR, saves each, and the dark theme. */
 export async function inspect(page, name) {
   const save = async (variant) => {
     const path = `${process.env.STOR_SCREENSHOTS}/${name}-${variant}.png`;
     if (process.env.STOR_SCREENSHOTS) await page.screenshot({ path, fullPage: true });
   };
-  for (const colorScheme of ["dark", "light"]) {
-    await page.emulateMedia({ colorScheme });
-    await save(colorScheme);
+  await page.emulateMedia({ colorScheme: "dark" });
+  await save("dark");
+  await page.emulateMedia({ colorScheme: "light" });
+  for (const width of [390, 1024, WIDE.width]) {
+    await page.setViewportSize({ ...WIDE, width });
+    const tooWide = await page.evaluate(async () => {
+      // The script fits the tables before the next frame.
+      await new Promise(requestAnimationFrame);
+      const boxes = [document.documentElement, ...document.querySelectorAll(".scroll, .results")];
+      return boxes.filter((box) => box.scrollWidth > box.clientWidth).map((box) => box.className || "page");
+    });
+    await save(width);
+    assert.deepEqual(tooWide, [], `${name} is too wide for ${width}`);
   }
-  await page.setViewportSize({ width: 390, height: 800 });
-  await save("narrow");
-  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is too wide`);
-  await page.setViewportSize(WIDE);
 }

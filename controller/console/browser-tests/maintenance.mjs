@@ -70,6 +70,24 @@ async function replaceDisk(page) {
   await waitUntilHealthy(page);
 }
 
+/** A drain has nowhere to go while the other nodes are cordoned. */
+async function drain(page) {
+  const { node } = json("volume show v2").replicas.find((one) => one.node !== "s2");
+  const others = (verb) => shell(`storctl node ${verb} s2 && storctl node ${verb} ${node === "s1" ? "s3" : "s1"}`);
+  others("cordon");
+  shell(`storctl node drain ${node} --no-wait --yes`);
+  await page.goto(`/ui/nodes/${node}`);
+  await sees(page, "h1", "drain blocked");
+  await follow(page, "Maintenance");
+  await sees(page, ".steps", /node s\d: replicas left to move: \d+, blocked: \d/);
+  others("uncordon");
+  await follow(page, "Nodes");
+  await sees(page, "tr", "online drained");
+  assert.match(shell("storctl node list"), /online, drained/);
+  shell(`storctl node undrain ${node}`);
+  await waitUntilHealthy(page);
+}
+
 async function loseNode(page) {
   await page.goto("/ui/nodes/s2");
   assert.equal(await page.getByRole("link", { name: "Declare lost" }).count(), 0);
@@ -91,5 +109,6 @@ await withBrowser(async (open) => {
   await scrub(page);
   await upgradeEngines(page);
   await replaceDisk(page);
+  await drain(page);
   await loseNode(page);
 });

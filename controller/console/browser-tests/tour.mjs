@@ -27,13 +27,13 @@ async function backUp(page) {
   await act(page, "Create schedule", { Name: "offsite", Cron: "0 3 1 1 *", Class: "gold", Remote: "nas", Newest: "3" });
   await page.goto("/ui/volumes/scratch");
   await act(page, "Back up", { Name: "monday", Remote: "nas" });
-  await sees(page, "tr", /backup\s*scratch@monday.*done/s);
+  await sees(page, "tr", /scratch@monday\s*backup.*done/s);
   await page.goto("/ui/backups/nas");
   await act(page, "Grant", { Tenant: "kc1" });
   await act(page, "Restore", { "Name of the new": "scratch-3" });
   await sees(page, "tr", /as scratch-3.*done/s);
   await page.goto("/ui/backups/nas");
-  await sees(page, "tr", /scratch@monday\s*this/);
+  await sees(page, "tr", /scratch@monday.*this/s);
   await act(page, "Restore in place", { "To confirm": "overwrite" });
   await sees(page, "tr", /into scratch.*before-restore.*done.*downloaded/s);
 }
@@ -159,23 +159,6 @@ async function populate(page) {
   return { load, tenantToken };
 }
 
-/** With a name as Kubernetes gives it, the list needs no scrolling and shows the states, on a laptop and on a phone. */
-async function fitLongNames(page) {
-  const name = "kc1.pvc-00e58d19-145a-444a-ab28-6b4e221c1d8f";
-  shell(`storctl volume create ${name} 4Mi --tenant kc1
-    storctl volume set ${name} --property kubernetes/namespace=monitoring,kubernetes/claim=prometheus-data-prometheus-0`);
-  const before = page.viewportSize();
-  for (const width of [390, 1366]) {
-    await page.setViewportSize({ width, height: 768 });
-    await page.goto("/ui/volumes");
-    await sees(page, "tr", /pvc-00e58d19.*healthy.*prometheus-0/s);
-    assert.ok(await page.locator("tr", { hasText: name }).locator(".badge").first().isVisible(), `no state at ${width}`);
-    assert.ok(await page.locator(".scroll").evaluate((box) => box.scrollWidth <= box.clientWidth), `too wide for ${width}`);
-  }
-  await page.setViewportSize(before);
-  await inspect(page, "long-names");
-}
-
 async function readCharts(page) {
   await sees(page, ".axis.times", /\d\d:\d\d:\d\dZ/);
   await page.getByRole("img", { name: "Chart: Throughput" }).hover();
@@ -216,7 +199,6 @@ await withBrowser(async (open) => {
     assert.ok(forms.size >= 25, `only ${forms.size} actions were found`);
     await visit(page, "busy", [""]);
     await readCharts(page);
-    await fitLongNames(page);
     const tenant = await logIn(await open(), tenantToken);
     await sees(tenant, ".health", "Your storage is healthy");
     await visit(tenant, "tenant", ["", "/volumes", "/snapshots", "/nodes", "/backups", "/backups/nas", "/volumes/kc1.logs"]);

@@ -16,6 +16,7 @@ mod pages;
 mod params;
 mod session;
 mod state;
+mod table;
 mod volume_index;
 mod widgets;
 

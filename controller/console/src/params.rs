@@ -16,6 +16,9 @@ const FORM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The parameter with the selected volumes. Checkboxes repeat it, and its values are joined with commas.
 pub(crate) const SELECTION: &str = "selected";
 
+/// The parameter with the page that has opened a form.
+pub(crate) const BACK: &str = "back";
+
 /// Values by name. An empty value is the same as an absent one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Params(BTreeMap<String, String>);
@@ -44,6 +47,16 @@ impl Params {
     /// The value with its spaces, which count in a passphrase.
     pub(crate) fn exact(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
+    }
+
+    /// The page that has opened the form, with its filters. It is always one of the console.
+    pub(crate) fn back(&self) -> Option<&str> {
+        let is_form = |page: &str| {
+            ["/ui/actions", "/ui/login"]
+                .iter()
+                .any(|form| page.starts_with(form))
+        };
+        Some(self.get(BACK)).filter(|page| page.starts_with("/ui") && !is_form(page))
     }
 
     /// The query string with some values replaced, including its `?`.

@@ -10,6 +10,7 @@ use axum::http::{HeaderMap, Method, header};
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use maud::Markup;
 use stor_api::objects::Identity;
+use stor_api::reads;
 use stor_rest::ConnectionSecurity;
 
 use crate::api::{self, Api};
@@ -110,6 +111,11 @@ impl Session {
             .operations
             .iter()
             .any(|permitted| permitted == operation)
+    }
+
+    /// The claim of a volume.
+    pub(crate) async fn claim(&self, volume: &str) -> api::Result<Option<String>> {
+        Ok(self.api.send(reads::volume(volume)).await?.claim())
     }
 
     pub(crate) fn frame(&self) -> Frame<'_> {

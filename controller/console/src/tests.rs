@@ -237,6 +237,14 @@ async fn secrets_are_never_sent_back() {
             "{}",
             reply.body
         );
-        assert!(reply.body.contains(r#"placeholder="no encryption" required"#));
+        assert!(reply.body.contains(r#"name="entered.passphrase""#));
+    }
+    // The form came back without the passphrase. Only the checkbox lets the request through to the API.
+    let again = format!("name=r&url=s3://b&csrf={csrf}&entered.passphrase=yes");
+    for (rest, status) in [("", 400), ("&omitted.passphrase=on", 404)] {
+        let reply = fixture
+            .send(path, &headers, Some(&format!("{again}{rest}")))
+            .await;
+        assert_eq!(reply.status, status, "{}", reply.body);
     }
 }

@@ -11,8 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use stor_api::kubernetes;
-use stor_api::objects::{ReplicaState, ScrubState, Volume, VolumeState};
+use stor_api::objects::{ReplicaState, ScrubState, Volume};
 use stor_api::reads::{self, Filter};
 use stor_host::lock;
 
@@ -29,12 +28,12 @@ const MAX_AGE: Duration = Duration::from_mins(1);
 #[derive(Debug)]
 pub(crate) struct Summary {
     pub(crate) name: String,
-    pub(crate) state: VolumeState,
+    /// See [`Volume::state_name`].
+    pub(crate) state: &'static str,
     pub(crate) size_bytes: u64,
-    /// The space of the largest replica.
     pub(crate) allocated_bytes: u64,
-    /// The Kubernetes claim as `NAMESPACE/NAME`, or empty.
-    pub(crate) claim: String,
+    /// The Kubernetes claim as `NAMESPACE/NAME`.
+    pub(crate) claim: Option<String>,
     pub(crate) in_sync: usize,
     pub(crate) replicas: usize,
     pub(crate) attached: Vec<String>,
@@ -54,18 +53,23 @@ pub(crate) struct Summary {
     pub(crate) work: Option<(&'static str, f64)>,
 }
 
-/// The Kubernetes claim of a volume as `NAMESPACE/NAME`, or empty.
-pub(crate) fn claim(volume: &Volume) -> String {
-    match [kubernetes::NAMESPACE, kubernetes::CLAIM].map(|key| volume.properties.get(key)) {
-        [Some(namespace), Some(name)] => format!("{namespace}/{name}"),
-        [_, name] => name.cloned().unwrap_or_default(),
+impl Summary {
+    fn known_name(&self) -> &str {
+        self.claim.as_ref().unwrap_or(&self.name)
     }
+}
+
+/// Whether `text`, which is in lower case, has every word of a search.
+pub(crate) fn is_found(text: &str, search: &str) -> bool {
+    search
+        .split_whitespace()
+        .all(|word| text.contains(&word.to_lowercase()))
 }
 
 impl From<Volume> for Summary {
     fn from(volume: Volume) -> Self {
-        let claim = claim(&volume);
-        let mut search_text = format!("{} {} {claim}", volume.name, volume.id);
+        let (claim, state, allocated_bytes) = (volume.claim(), volume.state_name(), volume.allocated_bytes());
+        let mut search_text = format!("{} {}", volume.label(), volume.id).to_lowercase();
         search_text.extend(
             volume
                 .properties
@@ -82,14 +86,9 @@ impl From<Volume> for Summary {
         let scrub = volume.scrub.filter(|scrub| scrub.state == ScrubState::Running);
         Self {
             name: volume.name,
-            state: volume.state,
+            state,
             size_bytes: volume.size_bytes,
-            allocated_bytes: volume
-                .replicas
-                .iter()
-                .map(|one| one.allocated_bytes)
-                .max()
-                .unwrap_or_default(),
+            allocated_bytes,
             claim,
             in_sync: volume
                 .replicas
@@ -144,7 +143,10 @@ impl Slot {
         let volumes = api
             .list_first::<_, Summary>(reads::volumes(&Filter::default()), usize::MAX)
             .await
-            .map(Arc::<[Summary]>::from);
+            .map(|mut volumes| {
+                volumes.sort_by(|a, b| a.known_name().cmp(b.known_name()));
+                Arc::<[Summary]>::from(volumes)
+            });
         let loaded = volumes.as_ref().ok().map(|volumes| Loaded {
             volumes: Arc::clone(volumes),
             at: Instant::now(),
@@ -161,7 +163,7 @@ impl Slot {
 pub(crate) struct VolumeIndex(Mutex<BTreeMap<Option<[u8; 32]>, Arc<Slot>>>);
 
 impl VolumeIndex {
-    /// The volumes that `api`'s token may see, sorted by name. `tenant` is that of the token. With `must_reload`,
+    /// The volumes that `api`'s token may see, sorted by claim and name. `tenant` is that of the token. With `must_reload`,
     /// the list includes all changes made before the call.
     pub(crate) async fn get(
         &self,

@@ -2,13 +2,15 @@
 
 use maud::{Markup, Render, html};
 use serde::Serialize;
-use stor_api::objects::{Controller, Event, Limits, PlacementVerdict};
+use stor_api::kubernetes;
+use stor_api::objects::{Controller, Event, Limits, PlacementVerdict, volume_of};
 use stor_api::problem::Problem;
 use stor_api::size;
 use stor_client::tone::Tone;
 use stor_input::text::printable;
 
 use crate::api::encode;
+pub(crate) use crate::table::table;
 
 /// The API's word for a state, such as `in-sync`.
 pub(crate) fn word(state: &impl Serialize) -> String {
@@ -42,43 +44,25 @@ pub(crate) fn card(title: &str, buttons: impl Render, content: impl Render) -> M
     html! { section.card { div.heading { h2 { (title) } div.buttons { (buttons) } } (content) } }
 }
 
-/// A table, or `empty` if there are no rows. A column whose title begins with `>` is aligned to the right. A
-/// column without content is left out.
-pub(crate) fn table<const N: usize>(
-    columns: [&str; N],
-    rows: impl IntoIterator<Item = [Markup; N]>,
-    empty: &str,
-) -> Markup {
-    let titles = columns.map(|title| (html! { (title.trim_start_matches('>')) }, title.starts_with('>')));
-    table_with_titles(&titles, rows, empty)
+/// A button that shows more buttons, or nothing if there are none.
+pub(crate) fn menu(buttons: &Markup) -> Markup {
+    // The links name their object, so the script does not keep a menu open once its row stands for another one.
+    let id = format!(
+        "menu-{:.16}",
+        blake3::hash(buttons.0.as_bytes()).to_hex().as_str()
+    );
+    html! { @if !buttons.0.is_empty() {
+        button.button type="button" popovertarget=(id) { "More" }
+        div.menu id=(id) popover { (buttons) }
+    } }
 }
 
-/// Like [`table`], with any content as titles. The flag aligns a column to the right.
-pub(crate) fn table_with_titles<const N: usize>(
-    titles: &[(Markup, bool); N],
-    rows: impl IntoIterator<Item = [Markup; N]>,
-    empty: &str,
-) -> Markup {
-    let rows: Vec<_> = rows.into_iter().collect();
-    let has_content = |index: usize| {
-        rows.iter()
-            .any(|row| row.get(index).is_some_and(|cell| !cell.0.is_empty()))
-    };
-    let columns: Vec<_> = titles
-        .iter()
-        .enumerate()
-        .filter(|(index, _)| has_content(*index))
-        .collect();
-    html! {
-        @if rows.is_empty() { p.empty { (empty) } } @else {
-            div.scroll { table {
-                thead { tr { @for (_, (title, right)) in &columns { th.number[*right] scope="col" { (title) } } } }
-                tbody { @for row in &rows { tr { @for (index, (_, right)) in &columns {
-                    td.number[*right] { @if let Some(cell) = row.get(*index) { (cell) } }
-                } } } }
-            } }
-        }
-    }
+/// A field that filters the page as the user types.
+pub(crate) fn search(value: &str, hint: &str) -> Markup {
+    html! { form.filters method="get" role="search" {
+        input type="search" name="search" value=(value) aria-label="Search" placeholder=(hint) autocomplete="off";
+        noscript { button { "Search" } }
+    } }
 }
 
 /// Labelled values. Those without content are left out.
@@ -162,19 +146,25 @@ pub(crate) fn link(kind: &str, name: &str) -> Markup {
     html! { a href={ "/ui/" (kind) "s/" (encode(name)) } { (text(name)) } }
 }
 
+/// A link to the page of a volume. Its claim comes first, because that is the name that its user knows.
+pub(crate) fn volume(name: &str, claim: Option<&str>) -> Markup {
+    html! { a href={ "/ui/volumes/" (encode(name)) } { (known_as(name, claim)) } }
+}
+
+/// A name, below the claim that it belongs to.
+pub(crate) fn known_as(name: &str, claim: Option<&str>) -> Markup {
+    html! { @if let Some(claim) = claim { (text(claim)) " " span.alias { (text(name)) } } @else { (text(name)) } }
+}
+
 /// The object of an event or a health check, such as `volume/db1`, as a link if it has a page.
-pub(crate) fn object(path: &str) -> Markup {
+pub(crate) fn object(path: &str, claim: Option<&str>) -> Markup {
     let parts: Vec<&str> = path.split('/').collect();
     let page = match parts[..] {
-        ["volume", name] | ["replica", name, _] => format!("/ui/volumes/{}", encode(name)),
+        _ if let Some(name) = volume_of(path) => format!("/ui/volumes/{}", encode(name)),
         ["node", name] | ["pool", _, name] => format!("/ui/nodes/{}", encode(name)),
         ["pool", name] if name.contains(" on ") => format!(
             "/ui/nodes/{}",
             encode(name.rsplit(' ').next().unwrap_or_default())
-        ),
-        ["snapshot", name] => format!(
-            "/ui/volumes/{}",
-            encode(name.split('@').next().unwrap_or_default())
         ),
         ["target", name] => format!("/ui/targets/{}", encode(name)),
         ["mirror", name] => format!("/ui/mirrors/{}", encode(name)),
@@ -184,7 +174,7 @@ pub(crate) fn object(path: &str) -> Markup {
         ["controller", _] => "/ui/controllers".to_owned(),
         _ => return text(path),
     };
-    html! { a href=(page) { (text(path)) } }
+    html! { a href=(page) { (text(kubernetes::label(path, claim))) } }
 }
 
 /// A bar for `used` of `limit`, which changes its colour at 80 and 90 percent as the health checks do.
@@ -229,13 +219,17 @@ pub(crate) fn sentence(value: &str) -> Markup {
 
 pub(crate) fn problem(problem: &Problem) -> Markup {
     html! {
-        div.notice.bad role="alert" {
-            p.title { (text(&problem.title)) }
-            // With a placement, the detail only repeats the table.
-            @for line in problem.detail.lines().filter(|_| problem.placement.is_empty()) { p { (sentence(line)) } }
-            @if !problem.remedy.is_empty() { p.remedy { (sentence(&problem.remedy)) } }
-        }
+        div.notice.bad role="alert" { (problem_text(problem)) }
         (placement(&problem.placement))
+    }
+}
+
+pub(crate) fn problem_text(problem: &Problem) -> Markup {
+    html! {
+        p.title { (text(&problem.title)) }
+        // With a placement, the detail only repeats the table.
+        @for line in problem.detail.lines().filter(|_| problem.placement.is_empty()) { p { (sentence(line)) } }
+        @if !problem.remedy.is_empty() { p.remedy { (sentence(&problem.remedy)) } }
     }
 }
 
@@ -257,9 +251,9 @@ pub(crate) fn events(events: &[Event], empty: &str) -> Markup {
         [
             time(&event.time),
             badge(&event.severity),
-            object(&event.object),
+            object(&event.object, None),
             sentence(&event.message),
         ]
     });
-    html! { div.log { (table(["Time", "Severity", "Object", "Message"], rows, empty)) } }
+    table(["Time", "Severity", "Object", "Message"], rows, empty)
 }

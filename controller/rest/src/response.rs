@@ -8,7 +8,7 @@ use serde::Serialize;
 use stor_api::objects::{Page, Plan};
 use stor_catalogue::{Action, Outcome};
 use stor_cluster::cluster::Context;
-use stor_cluster::operations::{Done, Draft, Options, submit};
+use stor_cluster::operations::{Done, Draft, Options, differences, submit};
 use stor_raft::HttpResponse;
 
 use super::extract::ListParams;
@@ -96,6 +96,16 @@ pub(super) async fn change(
     step: String,
 ) -> Result<Outcome, Failure> {
     applied(submit(ctx, options, Draft::new(action, vec![step])).await?)
+}
+
+/// Like [`change`], for a command that turns the settings `old` of `object` into `new`.
+pub(super) async fn change_settings<T: Serialize + Sync>(
+    ctx: &Context,
+    options: Options,
+    action: Action,
+    (object, old, new): (&str, &T, &T),
+) -> Result<Outcome, Failure> {
+    applied(submit(ctx, options, Draft::new(action, differences(object, old, new))).await?)
 }
 
 /// Converts a response from its forwarding format to an HTTP response.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use stor_input::text::printable;
 use stor_input::yaml::quote;
 
 use crate::objects::{Mirror, Volume};
@@ -30,6 +31,21 @@ pub const UNKNOWN: &str = "?";
 
 const GUESS: &str = "  # a guess";
 
+/// The claim of a volume with these properties, as `NAMESPACE/NAME`. That of Nomad has no namespace.
+pub fn claim(properties: &BTreeMap<String, String>) -> Option<String> {
+    let name = properties.get(CLAIM)?;
+    let namespace = properties.get(NAMESPACE);
+    Some(namespace.map_or_else(|| name.clone(), |namespace| format!("{namespace}/{name}")))
+}
+
+/// What a message calls a volume. Its user knows the claim, and a command takes the name.
+pub fn label(name: &str, claim: Option<&str>) -> String {
+    claim.map_or_else(
+        || name.to_owned(),
+        |claim| format!("{} ({name})", printable(claim)),
+    )
+}
+
 /// Whether a volume with these properties was made for a Kubernetes claim.
 pub fn has_claim(properties: &BTreeMap<String, String>) -> bool {
     [CLAIM, VOLUME, FILE_SYSTEM]
@@ -53,6 +69,16 @@ impl Mirror {
 }
 
 impl Volume {
+    /// See [`claim`].
+    pub fn claim(&self) -> Option<String> {
+        claim(&self.properties)
+    }
+
+    /// See [`label`].
+    pub fn label(&self) -> String {
+        label(&self.name, self.claim().as_deref())
+    }
+
     /// Like [`Mirror::manifests`], if the volume was made for a claim.
     pub fn manifests(&self) -> Option<String> {
         let claimed = Claimed {

@@ -56,8 +56,8 @@ pub use mirror::{
     MirrorSwitch, MirrorsSwitched,
 };
 pub use node::{
-    CANDIDATE_PROPERTY, DEFAULT_CONTROLLERS, Mount, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec,
-    NodeState, Transport,
+    CANDIDATE_PROPERTY, DEFAULT_CONTROLLERS, DrainState, Mount, Node, NodeChange, NodeKind, NodeLeaving,
+    NodeSpec, NodeState, Transport,
 };
 pub use node_check::{CheckResult, NodeCheck, NodeFinding, StopCheck, StopObstacle};
 pub use plan::{CONFIRMED_HEADER, Consequence, ConsequenceKind, PLAN_CHANGED, PlacementVerdict, Plan};
@@ -263,6 +263,16 @@ pub struct Status {
     pub volumes: BTreeMap<String, u64>,
     /// Running resyncs and other background work, one line each.
     pub work: Vec<String>,
+    /// The Kubernetes claims of the volumes that the checks name, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub claims: BTreeMap<String, String>,
+}
+
+impl Status {
+    /// The claim of the volume in a check's object.
+    pub fn claim_of(&self, object: &str) -> Option<&str> {
+        self.claims.get(volume_of(object)?).map(String::as_str)
+    }
 }
 
 /// Node counts.
@@ -293,4 +303,11 @@ pub struct StatusPool {
     pub capacity_bytes: u64,
     /// Free space in bytes.
     pub free_bytes: u64,
+}
+
+/// The volume in the object of a check or an event, such as `replica/db1/s1` or `snapshot/db1@monday`.
+pub fn volume_of(object: &str) -> Option<&str> {
+    let (kind, rest) = object.split_once('/')?;
+    let name = rest.split(['/', '@']).next();
+    name.filter(|_| ["volume", "replica", "snapshot"].contains(&kind))
 }

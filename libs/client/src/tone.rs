@@ -20,11 +20,15 @@ impl Tone {
     pub fn of(word: &str) -> Self {
         match word {
             "healthy" | "online" | "ready" | "in-sync" | "attached" | "leader" | "yes" | "free" | "done"
-            | "serving" | "primary" | "standby" | "accepted" | "delivered" | "upgraded" => Self::Good,
+            | "serving" | "primary" | "standby" | "accepted" | "delivered" | "upgraded" | "drained" => {
+                Self::Good
+            }
             "failed" | "offline" | "suspended" | "error" | "lost" | "no" | "catalogue-behind"
-            | "unavailable" | "conflict" | "refused" => Self::Bad,
+            | "unavailable" | "conflict" | "refused" | "restore-incomplete" | "drain-blocked" => Self::Bad,
             "info" | "follower" | "new" | "creating" | "attaching" | "detaching" | "deleting" | "pending"
-            | "running" | "queued" | "promoting" | "demoting" | "rejoining" => Self::Faint,
+            | "running" | "queued" | "promoting" | "demoting" | "rejoining" | "cancelled" | "in-trash" => {
+                Self::Faint
+            }
             _ => Self::Warn,
         }
     }

@@ -180,10 +180,11 @@ impl Output {
         }
         self.object(&Page { items, next: None }, |page| {
             let table = table(&page.items);
+            // A script that cuts the first column gets the name that commands take.
             if self.selection.no_headers {
                 table.render(None).split_inclusive('\n').skip(1).collect()
             } else {
-                table.render(width())
+                table.led_by_claim().render(width())
             }
         })
     }

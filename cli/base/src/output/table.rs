@@ -103,8 +103,8 @@ const CONTINUATION_INDENT: &str = "    ";
 /// The titles of the columns that a narrow terminal may hide, the most useful first. All others always stay, such as
 /// names, states and reasons.
 #[rustfmt::skip]
-const MINOR_COLUMNS: [&str; 36] = [
-    "CLAIM", "FREE", "CAPACITY", "DATA FROM", "PURGED AFTER", "PROGRESS", "IN SYNC", "SIZE", "ATTACHED", "SCRUB",
+const MINOR_COLUMNS: [&str; 35] = [
+    "FREE", "CAPACITY", "DATA FROM", "PURGED AFTER", "PROGRESS", "IN SYNC", "SIZE", "ATTACHED", "SCRUB",
     "LAST BACKUP", "NEXT RUN", "GATEWAY", "ADDRESS", "REMOTE", "POOL", "KEPT AS", "DELETED", "CREATED", "GROUP",
     "TENANT", "CLASS", "REPLICAS", "PROVISIONED", "ALLOCATED", "EXCLUSIVE", "REFERENCED", "DATA", "UPLOADED",
     "SCHEDULE", "SCHEDULES", "SOURCE", "CLUSTER", "LOCATION", "TRANSPORTS", "BUILD",
@@ -148,6 +148,22 @@ impl Table {
     pub fn row<const N: usize>(&mut self, cells: [Cell; N]) {
         let escaped = cells.map(|cell| Cell::new(printable(&cell.text), cell.tone));
         self.rows.push(escaped.into());
+    }
+
+    /// Moves the column `CLAIM` to the front, if a row has one: that is the name that a user of Kubernetes knows.
+    #[must_use]
+    pub fn led_by_claim(mut self) -> Self {
+        let index = self.titles().position(|title| title == "CLAIM");
+        let Some(index) = index.filter(|index| self.is_visible(*index)) else {
+            return self;
+        };
+        let column = self.columns.remove(index);
+        self.columns.insert(0, column);
+        for row in &mut self.rows {
+            let cell = row.remove(index);
+            row.insert(0, if cell.text.is_empty() { "-".into() } else { cell });
+        }
+        self
     }
 
     pub(super) fn titles(&self) -> impl Iterator<Item = &str> {

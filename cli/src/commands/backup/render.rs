@@ -35,7 +35,8 @@ pub(super) fn table(backups: &[Backup]) -> Table {
         "PURGED AFTER" optional => backup.expires.as_deref().map_or_default(short_time),
         "SCHEDULE" optional => or_empty(backup.schedule.as_ref()),
         "PINNED" optional => if backup.pinned { "yes" } else { "" },
-        "CLUSTER" optional => or_empty(shows_cluster.then_some(&backup.cluster_id)),
+        "CLUSTER" optional => or_empty(shows_cluster.then(|| backup.cluster_name.as_ref().unwrap_or(&backup.cluster_id))),
+        "CLAIM" optional => stor_api::kubernetes::claim(&backup.properties).unwrap_or_default(),
         "ERROR" optional => Cell::new(
             backup
                 .damage
@@ -77,6 +78,7 @@ pub(super) fn describe(backup: &Backup) -> String {
         .field("Created", short_time(&backup.created))
         .field("Finished", short_time(&backup.finished))
         .field("Volume id", backup.volume_id.as_str())
+        .optional("Cluster", or_empty(backup.cluster_name.as_ref()))
         .field("Cluster id", backup.cluster_id.as_str())
         .render()
 }
@@ -125,9 +127,10 @@ pub(super) fn job_table(jobs: &[BackupJob]) -> Table {
         "KIND" left => job.kind.word(),
         "BACKUP" left => subject(job),
         "REMOTE" left => job.remote.clone(),
-        "STATE" left => Cell::state(&job.state),
+        "STATE" left => Cell::word(job.state_name()),
         "PROGRESS" optional => progress(job),
         "CREATED" left => short_time(&job.created),
+        "CLAIM" optional => or_empty(job.claim.as_ref()),
         "REASON" optional => or_empty(job.reason.as_ref()),
     }
 }
@@ -140,7 +143,7 @@ pub(super) fn describe_job(job: &BackupJob) -> String {
         .optional("Remote", job.remote.as_str())
         .optional("Tenant", or_empty(job.tenant.as_ref()))
         .optional("Schedule", or_empty(job.schedule.as_ref()))
-        .field("State", Cell::state(&job.state))
+        .field("State", Cell::word(job.state_name()))
         .optional("Reason", or_empty(job.reason.as_ref()))
         .optional(
             "Warning",

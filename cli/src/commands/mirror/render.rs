@@ -50,6 +50,7 @@ pub(super) fn table(mirrors: &[Mirror]) -> Table {
         "SOURCE" left => mirror.source.clone(),
         "TENANT" optional => mirror.tenant.clone().unwrap_or_default(),
         "GROUP" optional => mirror.group.clone().unwrap_or_default(),
+        "CLAIM" optional => stor_api::kubernetes::claim(&mirror.properties).unwrap_or_default(),
         "REASON" optional => reason.unwrap_or_default(),
     }
 }

@@ -7,9 +7,7 @@ mod ok_to_stop;
 
 use clap::Subcommand;
 use stor_api::client::{Client, Filter};
-use stor_api::objects::{
-    JoinTokenSpec, MemberRole, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec, NodeState,
-};
+use stor_api::objects::{JoinTokenSpec, MemberRole, Node, NodeChange, NodeKind, NodeSpec, NodeState};
 use stor_api::{calls, satellite_command};
 use stor_input::address::{self, DATA_PORT};
 
@@ -277,15 +275,11 @@ fn port(address: &str) -> Option<u16> {
 
 /// Formats the node's state, including whether it is cordoned, draining or lost.
 fn state_with_evacuation(node: &Node) -> Cell {
-    let evacuation = match (node.cordoned, node.leaving) {
-        (false, None) => return Cell::word(node.state_name()),
-        (false, Some(NodeLeaving::Drain)) => "draining",
-        (false, Some(NodeLeaving::Lost)) => "lost",
-        (true, None) => "cordoned",
-        (true, Some(NodeLeaving::Drain)) => "cordoned, draining",
-        (true, Some(NodeLeaving::Lost)) => "cordoned, lost",
-    };
-    Cell::new(format!("{}, {evacuation}", node.state_name()), Tone::Warn)
+    if node.conditions().next().is_none() {
+        return Cell::word(node.state_name());
+    }
+    let words = Vec::from_iter([node.state_name()].into_iter().chain(node.conditions()));
+    Cell::new(words.join(", "), Tone::Warn)
 }
 
 fn properties(node: &Node) -> String {
@@ -366,6 +360,7 @@ mod tests {
 
     fn nodes() -> Vec<Node> {
         let node = |name: &str, kind, state| Node {
+            drain: None,
             name: name.into(),
             address: "127.0.0.1".into(),
             kind,

@@ -343,14 +343,15 @@ fn checksum_errors(pool: &Pool) -> String {
 
 fn table(pools: &[Pool]) -> Table {
     table! { pool in pools;
+        let shown = |text: String| if pool.is_redacted() { "-".to_owned() } else { text };
         "NAME" left => pool.name.clone(),
         "NODE" left => pool.node.clone(),
         "STATE" left => Cell::state(&pool.state),
         "CAPACITY" right => reported(pool, pool.capacity_bytes),
         "FREE" right => reported(pool, pool.free_bytes),
         "FULL IN" optional => pool.full_in_seconds.map_or_default(rounded),
-        "PROVISIONED" right => size::format(pool.promised_bytes),
-        "REPLICAS" right => pool.replicas.to_string(),
+        "PROVISIONED" right => shown(size::format(pool.promised_bytes)),
+        "REPLICAS" right => shown(pool.replicas.to_string()),
         "SNAPSHOTS" optional => pool.snapshots.clone(),
         "TAGS" optional => pool.tags.join(" "),
         "KIND" left => pool.kind.clone(),
@@ -381,7 +382,9 @@ fn describe(pool: &Pool) -> String {
         "thin" => "thin (instant, space is shared)",
         other => other,
     };
-    let provisioned = if pool.capacity_bytes == 0 {
+    let provisioned = if pool.is_redacted() {
+        "-".to_owned()
+    } else if pool.capacity_bytes == 0 {
         size::format(pool.promised_bytes)
     } else {
         let limit = format!("{:.0} times the capacity", pool.overprovision);

@@ -55,7 +55,7 @@ pub(super) async fn begin(context: &Context, name: &Name, is_group: bool) -> Res
         "rolled back"
     };
     context.out.object(&volumes, |volumes| {
-        volumes.lines(|volume| format!("volume {} {outcome} to {target} {name}\n", volume.name))
+        volumes.lines(|volume| format!("volume {} {outcome} to {target} {name}\n", volume.label()))
     })
 }
 

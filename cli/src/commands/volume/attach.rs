@@ -3,6 +3,7 @@
 use clap::Args;
 use stor_api::calls;
 use stor_api::client::Client;
+use stor_api::kubernetes::label;
 use stor_api::name::TransportKind;
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState};
 
@@ -86,17 +87,13 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Fa
     } else {
         wait_until_attached(context, &name, &spec.node).await?
     };
+    let volume = label(&name, attachment.claim.as_deref());
     context.out.object(&attachment, |a| match a.state {
         AttachmentState::Attached if !a.device.is_empty() => {
-            format!(
-                "volume {} attached as {} on node {}\n",
-                a.volume, a.device, a.node
-            )
+            format!("volume {volume} attached as {} on node {}\n", a.device, a.node)
         }
-        AttachmentState::Attached => {
-            format!("volume {} attached on node {}: {}\n", a.volume, a.node, a.nbd_uri)
-        }
-        _ => format!("volume {} is being attached on node {}\n", a.volume, a.node),
+        AttachmentState::Attached => format!("volume {volume} attached on node {}: {}\n", a.node, a.nbd_uri),
+        _ => format!("volume {volume} is being attached on node {}\n", a.node),
     })
 }
 

@@ -95,7 +95,7 @@ pub(super) async fn finish_forced_delete(context: &Context, volume: &Volume) -> 
         left_behind: Some(&remaining),
         ..Done::new("volume", name, "deleted")
     };
-    let mut text = format!("volume {name} deleted");
+    let mut text = format!("volume {} deleted", volume.label());
     if !remaining.is_empty() {
         let table = table(&remaining).render(width());
         text = format!(

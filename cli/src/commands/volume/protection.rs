@@ -29,8 +29,6 @@ pub(super) fn last_backup(volume: &Volume) -> String {
 pub(super) fn mode(volume: &Volume) -> Cell {
     if volume.standby {
         "standby".into()
-    } else if volume.restore_incomplete {
-        Cell::new("restore-incomplete", Tone::Bad)
     } else if volume.view_ends.is_some() {
         "view".into()
     } else if let Some(fill) = &volume.fill {
@@ -59,10 +57,8 @@ pub(super) fn next_step(volume: &Volume) -> String {
     let name = &volume.name;
     if volume.standby {
         format!("A standby cannot be attached until it is promoted. See `storctl mirror describe {name}`.")
-    } else if volume.restore_incomplete {
-        "A restore into the volume is incomplete, so it cannot be attached. If `storctl backup jobs` shows that\n\
-         the restore has failed, repeat it or roll the volume back to the job's snapshot."
-            .to_owned()
+    } else if let Some((reason, remedy)) = volume.attach_obstacle() {
+        format!("It cannot be attached, because {reason}: {remedy}.")
     } else {
         let mode = volume.view_ends.as_ref().map_or("", |_| " --read-only");
         format!("Not attached. To attach it, run `storctl volume attach {name} --node NODE{mode}`.")

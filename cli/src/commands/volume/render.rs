@@ -33,32 +33,22 @@ fn joined<'a>(items: impl Iterator<Item = &'a str>) -> String {
     items.collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the volume's Kubernetes claim as `namespace/name`, or as much of that as is known.
-pub(super) fn claim(volume: &Volume) -> String {
-    let property = |key: &str| volume.properties.get(key).map(String::as_str);
-    match (property("kubernetes/namespace"), property("kubernetes/claim")) {
-        (Some(namespace), Some(claim)) => format!("{namespace}/{claim}"),
-        (one, other) => one.or(other).unwrap_or_default().to_owned(),
-    }
-}
-
 pub(super) fn table(volumes: &[Volume]) -> Table {
     let shows_backups = volumes
         .iter()
         .any(|one| one.last_backup.is_some() || !one.schedules.is_empty());
     table! { volume in volumes;
         let in_sync = volume.replicas.iter().filter(|r| r.in_sync).count();
-        let allocated = volume.replicas.iter().map(|r| r.allocated_bytes).sum();
         let attached = joined(volume.attachments.iter().map(|a| a.node.as_str()));
         "NAME" left => volume.name.clone(),
         "SIZE" right => size::format(volume.size_bytes),
-        "STATE" left => Cell::state(&volume.state),
+        "STATE" left => Cell::word(volume.state_name()),
         "IN SYNC" left => format!("{in_sync} of {}", volume.replicas.len()),
         "REPLICAS" left => joined(volume.replicas.iter().map(|r| r.node.as_str())),
-        "ALLOCATED" right => size::format(allocated),
+        "ALLOCATED" right => size::format(volume.allocated_bytes()),
         "ATTACHED" left => if attached.is_empty() { "-" } else { &attached },
         "TENANT" optional => volume.tenant.clone().unwrap_or_default(),
-        "CLAIM" optional => claim(volume),
+        "CLAIM" optional => volume.claim().unwrap_or_default(),
         "CLASS" optional => volume.class.clone().unwrap_or_default(),
         "MODE" optional => protection::mode(volume),
         "LAST BACKUP" optional => if shows_backups { protection::backup_age(volume) } else { "".into() },
@@ -88,6 +78,7 @@ fn properties(volume: &Volume) -> String {
 pub(super) fn describe(volume: &Volume) -> String {
     let mut fields = Fields::default();
     fields
+        .optional("Claim", &volume.claim().unwrap_or_default())
         .field("Name", volume.name.as_str())
         .field("Id", volume.id.as_str())
         .field(
@@ -118,7 +109,7 @@ pub(super) fn describe(volume: &Volume) -> String {
                 ""
             },
         )
-        .field("State", Cell::state(&volume.state))
+        .field("State", Cell::word(volume.state_name()))
         .optional("Reason", &volume.reason)
         .optional("Tenant", volume.tenant.as_deref().unwrap_or_default())
         .optional(
@@ -250,7 +241,7 @@ pub(crate) fn volume_and_replicas(volume: &Volume) -> String {
     let table = replica_table(&volume.replicas, false).render(width());
     format!(
         "volume {}: {}\n\n{table}",
-        volume.name,
+        volume.label(),
         size::format(volume.size_bytes)
     )
 }
@@ -276,6 +267,7 @@ pub(crate) fn replica_table(replicas: &[Replica], with_volume: bool) -> Table {
         "IN SYNC" left => if replica.in_sync { "yes" } else { "no" },
         "ALLOCATED" right => size::format(replica.allocated_bytes),
         "RESYNC" optional => resync.unwrap_or_default(),
+        "CLAIM" optional => replica.claim.clone().filter(|_| with_volume).unwrap_or_default(),
         "REASON" optional => displayed_reason(replica),
     }
 }
@@ -297,8 +289,8 @@ fn attachments(attachments: &[Attachment]) -> Table {
 /// Returns the role of a shared attachment, or an empty string for an exclusive one.
 fn role(attachment: &Attachment) -> &'static str {
     match attachment.role {
-        AttachmentRole::Forwarding => "forwarding",
-        AttachmentRole::Serving if attachment.shared => "serving",
+        AttachmentRole::Forwarding => "secondary",
+        AttachmentRole::Serving if attachment.shared => "primary",
         AttachmentRole::Serving => "",
     }
 }
@@ -341,6 +333,7 @@ mod tests {
 
     fn volume() -> Volume {
         let replica = |id, node: &str, state, in_sync| Replica {
+            claim: None,
             volume: "db1".into(),
             id,
             node: node.into(),
@@ -378,6 +371,7 @@ mod tests {
             min_in_sync: 1,
             replicas: vec![replica(1, "s1", ReplicaState::InSync, true), syncing],
             attachments: vec![Attachment {
+                claim: None,
                 volume: "db1".into(),
                 node: "k1".into(),
                 transport: "fuse".into(),
@@ -425,6 +419,7 @@ mod tests {
             schedules: Vec::new(),
             standby: false,
             restore_incomplete: false,
+            restore_snapshot: None,
             effective_limits: None,
             rules: None,
             outdated_rules: Vec::new(),

@@ -112,7 +112,7 @@ async fn request(
 
 /// Waits until the volume has `bytes`, and prints it.
 async fn finish(context: &Context, volume: Volume, bytes: u64) -> Result<(), Failure> {
-    let name = &volume.name.clone();
+    let (name, label) = (&volume.name.clone(), volume.label());
     let volume = if context.no_wait {
         volume
     } else {
@@ -127,10 +127,10 @@ async fn finish(context: &Context, volume: Volume, bytes: u64) -> Result<(), Fai
         let current = size::format(volume.size_bytes);
         match volume.growing_to_bytes {
             Some(new_size) => format!(
-                "volume {name} is being resized from {current} to {}\n",
+                "volume {label} is being resized from {current} to {}\n",
                 size::format(new_size)
             ),
-            None => format!("the size of volume {name} is {current}\n"),
+            None => format!("the size of volume {label} is {current}\n"),
         }
     })
 }
@@ -139,6 +139,9 @@ pub(super) async fn cancel(context: &Context, name: &str) -> Result<(), Failure>
     let volume = context.send(calls::cancel_resize(name)).await?;
     context.out.object(&volume, |volume| {
         let size = size::format(volume.size_bytes);
-        format!("the size of volume {name} is {size}; no resize is pending\n")
+        format!(
+            "the size of volume {} is {size}; no resize is pending\n",
+            volume.label()
+        )
     })
 }

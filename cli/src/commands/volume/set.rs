@@ -90,7 +90,7 @@ async fn wait_until_converted(context: &Context, name: &str) -> Result<Volume, F
 fn render_settings(volume: &Volume) -> String {
     let mut text = format!(
         "volume {}{} updated: min-in-sync {}, {}{}\n",
-        volume.name,
+        volume.label(),
         volume
             .class
             .as_ref()

@@ -2,10 +2,11 @@
 
 use clap::Args;
 use stor_api::client::Filter;
+use stor_api::kubernetes::label;
 use stor_api::objects::Volume;
 use stor_api::{calls, size};
 
-use super::{delete, render};
+use super::delete;
 use crate::context::Context;
 use crate::duration::short_time;
 use crate::error::{Exit, Failure};
@@ -45,7 +46,7 @@ pub(super) async fn undelete(context: &Context, args: UndeleteArgs) -> Result<()
         let volume = context
             .send(calls::undelete_volume(&id, args.new_name.as_deref()))
             .await?;
-        let line = format!("volume {} undeleted", volume.name);
+        let line = format!("volume {} undeleted", volume.label());
         // Standard output has only YAML then, for `kubectl apply -f -`.
         let manifests = volume.manifests().inspect(|_| {
             context.out.remark(&format!(
@@ -80,7 +81,7 @@ pub(super) async fn purge(context: &Context, args: PurgeArgs) -> Result<(), Fail
         };
         context.out.done(
             &Done::new("volume", name, result),
-            &format!("volume {name} {text}"),
+            &format!("volume {} {text}", label(name, volume.claim().as_deref())),
         )
     };
     context.for_each(&args.names, one).await
@@ -96,16 +97,16 @@ fn table(volumes: &[Volume]) -> Table {
         let deleted = volume.deleted.clone().unwrap_or_default();
         let end = match &deleted.expires {
             Some(time) => short_time(time),
-            None if deleted.name == volume.name => "its snapshots".to_owned(),
+            None if !volume.is_in_trash() => "its snapshots".to_owned(),
             None => "never".to_owned(),
         };
         "NAME" left => deleted.name,
         "SIZE" right => size::format(volume.size_bytes),
-        "ALLOCATED" right => size::format(volume.replicas.iter().map(|one| one.allocated_bytes).sum()),
+        "ALLOCATED" right => size::format(volume.allocated_bytes()),
         "DELETED" left => short_time(&deleted.time),
         "PURGED AFTER" left => end,
         "TENANT" optional => volume.tenant.clone().unwrap_or_default(),
-        "CLAIM" optional => render::claim(volume),
+        "CLAIM" optional => volume.claim().unwrap_or_default(),
         "KEPT AS" left => volume.name.clone(),
     }
 }

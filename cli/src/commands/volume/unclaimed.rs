@@ -136,7 +136,7 @@ fn compare(volumes: &[Volume], persistent_volumes: &BTreeMap<String, String>) ->
     let unreferenced = unreferenced.map(|volume| Unmatched {
         volume: volume.name.clone(),
         size_bytes: Some(volume.size_bytes),
-        claim: super::render::claim(volume),
+        claim: volume.claim().unwrap_or_default(),
         created: volume.created.clone(),
         problem: "no PersistentVolume refers to this volume".to_owned(),
     });
@@ -161,7 +161,7 @@ fn table(found: &[Unmatched]) -> Table {
         };
         "VOLUME" left => entry.volume.clone(),
         "SIZE" right => entry.size_bytes.map_or_else(|| "-".to_owned(), size::format),
-        "CLAIM" left => or_dash(&entry.claim),
+        "CLAIM" optional => entry.claim.clone(),
         "CREATED" left => or_dash(&entry.created),
         "PROBLEM" left => entry.problem.clone(),
     }

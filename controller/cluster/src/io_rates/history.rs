@@ -131,10 +131,17 @@ impl IoHistory {
             time: time.clone(),
             rates: rates.to_api(),
         };
+        let mut volumes = busiest(volumes, limit);
+        let by_name: BTreeMap<_, _> = rows.iter().map(|row| (&row.name, row)).collect();
+        for one in &mut volumes {
+            one.claim = by_name
+                .get(&one.name)
+                .and_then(|row| stor_api::kubernetes::claim(&row.properties));
+        }
         IoReport {
             total: totals.first().copied().unwrap_or_default().to_api(),
             history: self.times.iter().zip(&totals).rev().map(sample).collect(),
-            volumes: busiest(volumes, limit),
+            volumes,
             nodes: busiest(nodes, limit),
             tenants: busiest(tenants, limit),
             ..IoReport::default()
@@ -148,6 +155,7 @@ fn busiest(by_name: BTreeMap<&str, Rates>, limit: usize) -> Vec<NamedIo> {
     entries.sort_by(|(_, a), (_, b)| b.iops().total_cmp(&a.iops()));
     let named = |(name, rates): (&str, Rates)| NamedIo {
         name: name.to_owned(),
+        claim: None,
         rates: rates.to_api(),
     };
     entries.into_iter().take(limit).map(named).collect()

@@ -6,6 +6,7 @@
 pub mod adoption;
 pub mod backups;
 mod consequences;
+mod differences;
 mod driver;
 mod error;
 pub mod expendable;
@@ -28,6 +29,7 @@ use futures_util::future::BoxFuture;
 use stor_api::objects::Plan;
 use stor_catalogue::{Action, Outcome, Rejected};
 
+pub use differences::differences;
 pub use driver::{Attempt, Draft, Drafting, ensure_confirmed, run, submit};
 pub use error::{Explanation, OperationError};
 

@@ -279,12 +279,19 @@ impl Dispatcher {
             return Ok(Err(reason.clone()));
         }
         let since = self.blocked_overwrites.remove(&id).unwrap_or(now);
-        let reason = match overwrites::node(conn, (id, task), observed, NODE_TIMEOUT).await? {
+        let (wait, obstacle) = match overwrites::node(conn, (id, task), observed, NODE_TIMEOUT).await? {
             Err(reason) => return Ok(Err(reason)),
             Ok(Next::Run(node)) => return Ok(Ok(Some(node))),
-            Ok(Next::Blocked(reason)) => reason,
-            Ok(Next::Queue) if !self.is_overwriting => overwrites::NO_ENGINE,
-            Ok(Next::Queue | Next::Wait) => return Ok(Ok(None)),
+            Ok(Next::Blocked(reason)) => (format!("waiting, because {reason}"), Some(reason)),
+            Ok(Next::Queue) if !self.is_overwriting => {
+                ("waiting for an engine".to_owned(), Some(overwrites::NO_ENGINE))
+            }
+            Ok(Next::Queue) => ("waiting for an engine, while other restores run".to_owned(), None),
+            Ok(Next::Wait(awaited)) => (format!("waiting for {awaited}"), None),
+        };
+        self.waits.insert(id, wait);
+        let Some(reason) = obstacle else {
+            return Ok(Ok(None));
         };
         self.blocked_overwrites.insert(id, since);
         Ok(if now.duration_since(since) < BLOCKED_TIMEOUT {

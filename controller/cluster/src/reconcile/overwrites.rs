@@ -23,8 +23,8 @@ pub(super) async fn has_engine(conn: &mut SqliteConnection, task: &Overwrite) ->
 /// What happens next to a queued job.
 pub(super) enum Next {
     Run(String),
-    /// It waits for something that has a deadline of its own.
-    Wait,
+    /// It waits for what this names, which has a deadline of its own.
+    Wait(&'static str),
     /// It waits for its turn to get an engine.
     Queue,
     /// It waits for what this names, which may never come.
@@ -49,7 +49,7 @@ pub(super) async fn node(
     if let Some((previous, name)) = unwritten.and_then(|state| state.previous.as_ref()) {
         match snapshot::snapshot(conn, *previous).await? {
             Some(one) if one.phase == SnapshotPhase::Ready => {}
-            Some(one) if one.is_live() => return Ok(Ok(Next::Wait)),
+            Some(one) if one.is_live() => return Ok(Ok(Next::Wait("the snapshot of the previous content"))),
             other => {
                 let reason = other.map_or_default(|one| one.reason);
                 return Ok(Err(format!(
@@ -67,7 +67,7 @@ pub(super) async fn node(
         return Ok(Err("the nodes of the volume's replicas are offline".to_owned()));
     }
     if members().all(|member| !observed.online(&member.node)) {
-        return Ok(Ok(Next::Wait));
+        return Ok(Ok(Next::Wait("a node with a replica of the volume")));
     }
     if row.size < size {
         return Ok(Ok(Next::Blocked(

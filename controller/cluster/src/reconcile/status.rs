@@ -1,10 +1,10 @@
 //! The status of the cluster, for the API and for webhooks. It includes what the leader's tasks plan to do.
 
 use futures_util::future::BoxFuture;
-use stor_api::objects::{Controller, ControllerRole, Status, Volume};
+use stor_api::objects::{Controller, ControllerRole, Node, Status, Volume};
 use stor_catalogue::node::{self, EvacuationMode};
 use stor_catalogue::volume::{self, VolumeFilter};
-use stor_catalogue::{backup, cluster, pool, protection, recovery, replica, snapshot};
+use stor_catalogue::{backup, cluster, cluster_name, pool, protection, recovery, replica, snapshot};
 use stor_decisions::observed::Refusals;
 use stor_decisions::placement::evacuation;
 use stor_decisions::protection::has_backup_schedule;
@@ -12,9 +12,12 @@ use stor_decisions::status;
 use stor_pki::Identity;
 use stor_raft::MemberInfo;
 
-use crate::cluster::{Cluster, Triage, https};
+use crate::cluster::{Cluster, ReadView, Triage, https};
 use crate::operations::{OperationError, backups::schedule, mirror, nodes::engine_rollout, target};
 use crate::security::ca_rotation;
+
+/// The snapshots of a drained node that are searched for one that cannot move. The health check covers all.
+const MAX_DRAINED_SNAPSHOTS: u64 = 100;
 
 /// Builds the status of the whole cluster. Also returns the volumes that may need attention.
 pub fn summarize<'a>(
@@ -67,6 +70,7 @@ pub fn summarize<'a>(
         let ca_progress = ca_rotation::progress(cluster, view).await?;
         let engine_rollout = engine_rollout::summary(view).await?;
         let webhook_deliveries = Vec::from_iter(cluster.webhook_deliveries().clone());
+        let name = cluster_name::own(view.rows()).await?;
         let observed = &view.observations;
         let volumes: Vec<_> = rows.iter().map(|row| status::volume(row, observed)).collect();
         let mut status = status::status(status::StatusInputs {
@@ -105,6 +109,7 @@ pub fn summarize<'a>(
             ca_rotation: Some(&ca_progress),
             engine_rollout,
         });
+        status.cluster_name = name;
         for (node, at) in evacuation::upcoming(&nodes, observed, cluster.policy, jiff::Timestamp::now()) {
             if pools
                 .iter()
@@ -116,6 +121,39 @@ pub fn summarize<'a>(
             }
         }
         Ok((status, volumes))
+    })
+}
+
+/// Builds the API objects of nodes, with the progress of their drains.
+pub fn nodes<'a>(
+    cluster: &'a Cluster,
+    view: &'a mut ReadView,
+    rows: &'a [node::Node],
+) -> BoxFuture<'a, Result<Vec<Node>, OperationError>> {
+    Box::pin(async move {
+        let mut nodes = Vec::new();
+        for row in rows {
+            let mut node = status::node(row, &view.observations);
+            if row.evacuation == Some(EvacuationMode::Drain) {
+                let leaving = [evacuation::EvacuatedNode {
+                    node: row.name.clone(),
+                    lost: false,
+                }];
+                let failures = super::failures(cluster, view).await?;
+                let steps = super::plan_evacuation(view, &leaving, &failures).await?;
+                let on_node = snapshot::SnapshotFilter::Page {
+                    after: "",
+                    limit: MAX_DRAINED_SNAPSHOTS,
+                    volume: None,
+                    tenant: None,
+                    node: Some(&row.name),
+                };
+                let snapshots = snapshot::snapshots(view.rows(), on_node).await?;
+                node.drain = status::drain(row, &steps, &snapshots, &view.observations);
+            }
+            nodes.push(node);
+        }
+        Ok(nodes)
     })
 }
 

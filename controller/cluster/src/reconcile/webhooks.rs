@@ -178,7 +178,7 @@ fn describe(format: WebhookFormat, status: &Status, changes: &[Change]) -> Messa
     let health = json!(status.health);
     let mut lines = vec![format!(
         "Stor cluster {}: {}",
-        status.cluster_id,
+        status.cluster_name.as_ref().unwrap_or(&status.cluster_id),
         health.as_str().unwrap_or_default()
     )];
     let mut checks = Vec::new();

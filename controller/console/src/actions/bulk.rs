@@ -1,4 +1,4 @@
-//! One action on several volumes: a request for each, and a table of the results.
+//! One action on several volumes: a request for each, and a list of the results.
 //!
 //! The requests are independent. A refusal for one volume neither stops nor undoes the others. A consequence for
 //! one volume needs a confirmation before any request is sent.
@@ -20,12 +20,12 @@ use crate::{api, layout, widgets};
 pub(crate) const MAX_SELECTED: usize = 50;
 pub(super) const PAGE: &str = "/ui/volumes";
 
-/// The actions that the list offers.
+/// The actions that the list offers, the usual ones first.
 pub(super) const IDS: [&str; 11] = [
-    "volume-attach",
-    "volume-detach-from",
     "snapshot-create",
     "backup-create",
+    "volume-attach",
+    "volume-detach-from",
     "volume-scrub",
     "volume-class",
     "volume-limits",
@@ -58,8 +58,8 @@ pub(super) fn summarized(action: &Action, params: &Params) -> Params {
     }
 }
 
-/// The call for each selected volume with its plan, or the reason why it has none.
-type Planned<'a> = Vec<(&'a str, api::Result<(Call<()>, Plan)>)>;
+/// The link to each selected volume, and its call with the plan or the reason why it has none.
+type Planned = Vec<(Markup, api::Result<(Call<()>, Plan)>)>;
 
 /// Remembers that the cluster is unavailable. Without a leader, each further request would wait for its own timeout.
 #[derive(Default)]
@@ -87,12 +87,7 @@ impl Attempts {
     }
 }
 
-async fn plan<'a>(
-    session: &Session,
-    action: &Action,
-    params: &'a Params,
-    is_preview: bool,
-) -> api::Result<Planned<'a>> {
+async fn plan(session: &Session, action: &Action, params: &Params, is_preview: bool) -> api::Result<Planned> {
     let volumes = selection(action, params);
     if volumes.len() > MAX_SELECTED {
         return Err(api::problem(
@@ -113,13 +108,20 @@ async fn plan<'a>(
             };
             Ok((call, plan))
         };
-        planned.push((volume, attempts.make(session, attempt).await));
+        let claim = attempts
+            .make(session, session.claim(volume))
+            .await
+            .unwrap_or_default();
+        planned.push((
+            widgets::volume(volume, claim.as_deref()),
+            attempts.make(session, attempt).await,
+        ));
     }
     Ok(planned)
 }
 
 /// The plans of all volumes as one.
-fn combined(planned: &Planned<'_>) -> Plan {
+fn combined(planned: &Planned) -> Plan {
     let mut all = Plan::default();
     for (_, plan) in planned.iter().filter_map(|(_, result)| result.as_ref().ok()) {
         all.append(plan.clone());
@@ -127,17 +129,23 @@ fn combined(planned: &Planned<'_>) -> Plan {
     all
 }
 
-fn table(results: Vec<(&str, api::Result<Markup>)>) -> Markup {
-    let row = |(volume, result): (&str, api::Result<Markup>)| {
-        [
-            widgets::link("volume", volume),
-            result.unwrap_or_else(|problem| widgets::problem(&problem)),
-        ]
-    };
-    widgets::table(["Volume", "Result"], results.into_iter().map(row), "")
+/// The results, refusals first, after their sum. `verb` says what happens to a volume that is not refused.
+fn results(verb: &str, mut results: Vec<(Markup, api::Result<Markup>)>) -> Markup {
+    results.sort_by_key(|(_, result)| result.is_ok());
+    let refused = results.iter().filter(|(_, result)| result.is_err()).count();
+    html! {
+        p.sum { (results.len() - refused) " " (verb) @if refused > 0 { ", " (refused) " refused" } }
+        ul.results { @for (volume, result) in &results { li {
+            p { (widgets::badge(&if result.is_ok() { verb } else { "refused" })) " " (volume) }
+            @match result {
+                Ok(details) => (details),
+                Err(problem) => { (widgets::problem_text(problem)) (widgets::placement(&problem.placement)) }
+            }
+        } } }
+    }
 }
 
-/// Returns the table of the plans, and all of them as one.
+/// Returns the plans, and all of them as one.
 pub(super) async fn preview(
     session: &Session,
     action: &Action,
@@ -145,17 +153,22 @@ pub(super) async fn preview(
 ) -> api::Result<(Markup, Plan)> {
     let planned = plan(session, action, params, true).await?;
     let all = combined(&planned);
-    let cell = |(_, plan): (Call<()>, Plan)| {
+    let details = |(_, plan): (Call<()>, Plan)| {
         html! {
             (confirmation::consequences(&plan))
-            @for step in &plan.steps { p { (widgets::sentence(step)) } }
-            @if plan.steps.is_empty() { "Nothing would change." }
+            @if plan.steps.is_empty() { p { "Nothing would change." } }
+            @else if plan.consequences.is_empty() { @for step in &plan.steps { p.muted { (widgets::sentence(step)) } } }
         }
     };
-    let cells = planned
+    let planned = planned
         .into_iter()
-        .map(|(volume, result)| (volume, result.map(cell)));
-    Ok((table(cells.collect()), all))
+        .map(|(volume, result)| (volume, result.map(details)));
+    let verb = if action.id == "volume-delete" {
+        "to delete"
+    } else {
+        "to change"
+    };
+    Ok((results(verb, planned.collect()), all))
 }
 
 pub(super) async fn run(session: &Session, action: &Action, params: &Params) -> api::Result<Response> {
@@ -163,21 +176,22 @@ pub(super) async fn run(session: &Session, action: &Action, params: &Params) -> 
     if combined(&planned).risks().next().is_some() {
         confirmation::require(action, &summarized(action, params))?;
     }
-    let (mut results, mut attempts) = (Vec::new(), Attempts::default());
+    let (mut sent, mut attempts) = (Vec::new(), Attempts::default());
     for (volume, result) in planned {
         let attempt = async {
             let (call, plan) = result?;
             confirmation::reject_existing(&plan)?;
             let call = confirmation::bind(call, params);
-            session.api.send(call).await.map(|()| widgets::badge(&"accepted"))
+            session.api.send(call).await.map(|()| html! {})
         };
-        results.push((volume, attempts.make(session, attempt).await));
+        sent.push((volume, attempts.make(session, attempt).await));
     }
-    let accepted = results.iter().filter(|(_, result)| result.is_ok()).count();
-    let title = format!("{}: {accepted} of {} accepted", action.label, results.len());
+    let accepted = sent.iter().filter(|(_, result)| result.is_ok()).count();
+    let title = format!("{}: {accepted} of {} accepted", action.label, sent.len());
+    let sent = results("accepted", sent);
     let content = html! {
-        h1 { (title) }
-        section.card { (table(results)) p { a.button.primary href=(PAGE) { "Done" } } }
+        (widgets::heading(&title, html! { a.button.primary href=(params.back().unwrap_or(PAGE)) { "Done" } }))
+        section.card { (sent) }
     };
     Ok(layout::form_page(Some(&session.frame()), &title, &content).into_response())
 }

@@ -292,6 +292,11 @@ impl Field {
         format!("was.{}", self.name)
     }
 
+    /// The names of the parameters which say that a secret was entered before, and that it is now left out on purpose.
+    pub(super) fn secret_markers(&self) -> [String; 2] {
+        ["entered", "omitted"].map(|marker| format!("{marker}.{}", self.name))
+    }
+
     pub(super) fn is_changed(&self, params: &Params) -> bool {
         params
             .get(self.name)
@@ -315,6 +320,11 @@ impl Field {
                 Err("the two entries differ".to_owned())
             }
             ("", _) if self.is_required => Err("a value is required".to_owned()),
+            ("", Kind::Secret)
+                if self.secret_markers().map(|name| params.get(&name).is_empty()) == [false, true] =>
+            {
+                Err("enter it again, or tick “Leave it empty this time”".to_owned())
+            }
             (_, Kind::Repeat(_)) => Ok(None),
             _ if !self.is_changed(params) => Ok(None),
             ("", kind) if !matches!(kind, Kind::PropertyLines) => {
@@ -385,8 +395,8 @@ impl Field {
             Kind::QuerySwitch => "true".into(),
             Kind::PropertyLines => property_changes(original, text)?.into_iter().collect(),
             Kind::Number => text
-                .parse::<u64>()
-                .map_err(|_| format!("{text:?} is not a whole number"))?
+                .parse::<u32>()
+                .map_err(|_| format!("{text:?} is not a whole number, or is too large"))?
                 .into(),
             Kind::List | Kind::Names => items(text).collect(),
             Kind::Duration if text != "0" && !text.contains(char::is_alphabetic) => {

@@ -15,7 +15,7 @@ use super::definition::{Action, fill_path, fill_text};
 use super::field::{Field, Kind};
 use super::{bulk, confirmation, edit};
 use crate::layout::Frame;
-use crate::params::{Params, SELECTION};
+use crate::params::{BACK, Params, SELECTION};
 use crate::session::Session;
 use crate::{api, layout, widgets};
 
@@ -33,7 +33,7 @@ pub(super) async fn page(
 ) -> Response {
     let volumes = bulk::selection(action, params);
     let params = &bulk::summarized(action, params);
-    let title = fill_text(action.title, params);
+    let title = title(session, action, params).await;
     let (back, command) = if volumes.is_empty() {
         (fill_path(action.page, params), action.command(params))
     } else {
@@ -47,6 +47,7 @@ pub(super) async fn page(
     for field in action.fields.iter().filter(|field| !field.label.is_empty()) {
         let hint = if is_bulk_edit { "unchanged" } else { field.hint };
         inputs.push(input(session, &Field { hint, ..*field }, params.get(field.name)).await);
+        inputs.push(forgotten_secret(field, params));
     }
     let muted = |text: &str| (html! { p.muted { (text) } }, None);
     let has_risks = |plan: &Plan| plan.risks().next().is_some();
@@ -81,13 +82,14 @@ pub(super) async fn page(
             form.card.action method="post" action={ "/ui/actions/" (action.id) } {
                 p.notice[action.confirm.is_some()].bad[action.confirm.is_some()] { (action.description) }
                 input type="hidden" name="csrf" value=(session.csrf_token());
+                @if let Some(page) = params.back() { input type="hidden" name=(BACK) value=(page); }
                 @for name in hidden_names(action) { input type="hidden" name=(name) value=(params.get(name)); }
                 @for name in action.fields.iter().map(Field::original).filter(|name| !params.get(name).is_empty()) {
                     input type="hidden" name=(name) value=(params.get(&name));
                 }
                 @if !volumes.is_empty() {
                     input type="hidden" name=(SELECTION) value=(params.get(SELECTION));
-                    p { (widgets::chips(&volumes)) }
+                    details { summary { "Selected volumes" } (widgets::chips(&volumes)) }
                 }
                 @for input in inputs { (input) }
                 div #confirmation {
@@ -100,12 +102,13 @@ pub(super) async fn page(
                 div.buttons {
                     button.primary.danger[action.confirm.is_some()] { (action.label) }
                     noscript { button name="intent" value="preview" formnovalidate { "Preview" } }
-                    a.button href=(back) { "Cancel" }
+                    a.button href=(params.back().unwrap_or(&back)) { "Cancel" }
                 }
             }
             section #preview.card aria-live="polite" {
                 h2 { @if failure.is_some() { "The request failed" } @else { "What will happen" } }
                 (preview)
+                (controls_for_flags(action, &preview))
                 h2 { "Equivalent command" }
                 (widgets::command(&command))
             }
@@ -124,6 +127,49 @@ pub(super) async fn page(
         ),
     )
         .into_response()
+}
+
+/// The title, with the claim of its volume.
+async fn title(session: &Session, action: &Action, params: &Params) -> String {
+    let mut claim = None;
+    if action.title.contains("{volume}") {
+        // A volume in the trash has another name than the title shows.
+        let is_deleted = action.names == ["{id}"];
+        claim = if is_deleted {
+            let volume = session.api.send(reads::deleted_volume(params.get("id"))).await;
+            volume.ok().and_then(|volume| volume.claim())
+        } else {
+            session.claim(params.get("volume")).await.unwrap_or_default()
+        };
+    }
+    let title = fill_text(action.title, params);
+    claim.map_or_else(|| title.clone(), |claim| format!("{claim}: {title}"))
+}
+
+/// The controller's advice names the flags of `storctl`. This says which controls of the form they are.
+fn controls_for_flags(action: &Action, preview: &Markup) -> Markup {
+    let words: BTreeSet<_> = preview
+        .0
+        .split(|c: char| !c.is_alphanumeric() && c != '-')
+        .collect();
+    let named = action
+        .fields
+        .iter()
+        .filter(|field| field.flag.starts_with("--") && words.contains(field.flag));
+    html! { @for field in named { p { "In this form, " code { (field.flag) } " is “" (field.label) "”." } } }
+}
+
+/// A form comes back without its secrets. One that was entered must be entered again or given up explicitly, or a
+/// forgotten passphrase would turn encryption off.
+fn forgotten_secret(field: &Field, params: &Params) -> Markup {
+    let [entered, omitted] = field.secret_markers();
+    let was_entered = [field.name, &entered]
+        .iter()
+        .any(|name| !params.get(name).is_empty());
+    html! { @if matches!(field.kind, Kind::Secret) && !field.is_required && was_entered {
+        input type="hidden" name=(entered) value="yes";
+        label.switch { input type="checkbox" name=(omitted) checked[!params.get(&omitted).is_empty()]; "Leave it empty this time" }
+    } }
 }
 
 #[derive(Deserialize)]
@@ -186,9 +232,6 @@ async fn input(session: &Session, field: &Field, value: &str) -> Markup {
         is_required,
         ..
     } = *field;
-    // The form comes back without its secrets. Submitting it without the passphrase would turn encryption off.
-    let is_required =
-        is_required || (matches!(field.kind, Kind::Secret | Kind::Repeat(_)) && !value.is_empty());
     let choices: Option<Vec<String>> = match field.kind {
         Kind::OneOf(values) => Some(values.iter().map(ToString::to_string).collect()),
         Kind::YesNo => Some(vec!["yes".to_owned(), "no".to_owned()]),

@@ -1,8 +1,10 @@
 //! The actions on mirrors. A change of role takes names or a selection, and a mirror's page fills in its name.
 
+use stor_client::settings::Kind::Volume;
+
 use super::definition::{Action, DEFAULTS, Then};
-use super::field::Kind::{Duration, NameFrom, Names, Number, Properties, Switch, Text};
-use super::field::{Field, optional, required};
+use super::field::Kind::{Duration, NameFrom, Names, Properties, Switch, Text};
+use super::field::{Field, optional, required, setting};
 
 const ON_MIRRORS: Action = Action {
     page: "/ui/mirrors",
@@ -43,13 +45,10 @@ const CLASS: Field = optional(
     "--class",
     "from the source",
 );
-const REPLICAS: Field = optional(
-    "replicas",
-    "Replicas",
-    Number,
-    "--replicas",
-    "from the class or the source",
-);
+const REPLICAS: Field = Field {
+    hint: "from the class or the source",
+    ..setting(Volume, "replicas")
+};
 const MAX_AGE: Field = optional(
     "max_age_seconds",
     "Warn if the data is older than",

@@ -20,12 +20,12 @@ mod volumes;
 mod webhooks;
 
 use axum::extract::Path;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use stor_api::objects::{NewToken, Node, TargetSecrets, Volume, WebhookDelivery};
 
-use crate::params::{Form, Params};
+use crate::params::{BACK, Form, Params};
 use crate::session::{self, Session};
 use crate::{api, layout, widgets};
 pub(crate) use bulk::MAX_SELECTED;
@@ -75,16 +75,27 @@ pub(crate) fn button(session: &Session, id: &str, params: &[(&str, &str)]) -> Ma
 
 /// The buttons for the volumes whose checkboxes belong to the form `selection`.
 pub(crate) fn selection_form(session: &Session) -> Markup {
+    let buttons = |ids: &[&str]| {
+        html! { @for action in ids.iter().filter_map(|id| find(session, id).ok()) {
+            button.button.danger[action.confirm.is_some()] formaction={ "/ui/actions/" (action.id) } { (action.label) }
+        } }
+    };
+    let (usual, others) = bulk::IDS.split_at(2);
     html! { form #selection.buttons method="get" data-static {
         output.muted { "Selected volumes" }
-        @for action in bulk::IDS.into_iter().filter_map(|id| find(session, id).ok()) {
-            button.button.danger[action.confirm.is_some()] formaction={ "/ui/actions/" (action.id) } { (action.label) }
-        }
+        (buttons(usual))
+        (widgets::menu(&buttons(others)))
     } }
 }
 
 /// Shows the form, with the preview if the link has all required values.
-pub(crate) async fn show(session: Session, Path(id): Path<String>) -> Response {
+pub(crate) async fn show(mut session: Session, Path(id): Path<String>, headers: HeaderMap) -> Response {
+    let referrer = headers
+        .get(header::REFERER)
+        .and_then(|url| Uri::try_from(url.as_bytes()).ok());
+    if let Some(page) = referrer.as_ref().and_then(Uri::path_and_query) {
+        session.query.set(BACK, page.as_str());
+    }
     let form = async {
         let action = find(&session, &id)?;
         if !bulk::selection(action, &session.query).is_empty() {
@@ -105,13 +116,15 @@ pub(crate) async fn show(session: Session, Path(id): Path<String>) -> Response {
 
 /// Previews or runs an action.
 pub(crate) async fn submit(session: Session, Path(id): Path<String>, Form(params): Form) -> Response {
-    if !session::has_csrf_token(session.api.token(), &params) {
-        return (StatusCode::FORBIDDEN, "the form has expired; reload the page\n").into_response();
-    }
     let action = match find(&session, &id) {
         Ok(action) => action,
         Err(problem) => return session.page("Not available", Err(problem)),
     };
+    if !session::has_csrf_token(session.api.token(), &params) {
+        let title =
+            "Nothing was changed, because this form is from an earlier login. Check it, and submit it again.";
+        return form::page(&session, action, &params, Some(&api::problem(403, title))).await;
+    }
     if params.get("intent") == "preview" {
         return form::page(&session, action, &params, None).await;
     }

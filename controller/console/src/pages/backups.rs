@@ -1,11 +1,13 @@
 //! The pages for backups: the remotes with the jobs and schedules, and the backups in one remote.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::response::{IntoResponse as _, Response};
 use maud::{Markup, html};
-use stor_api::objects::{Backup, BackupJob, CATALOGUE_VOLUME, Remote, Schedule};
+use stor_api::kubernetes::{claim, label};
+use stor_api::objects::{Backup, BackupJob, CATALOGUE_VOLUME, Remote, Schedule, Volume};
 use stor_api::reads::{self, Filter};
 use stor_api::size;
 
@@ -14,6 +16,8 @@ use crate::actions::button;
 use crate::api::{self, encode};
 use crate::layout;
 use crate::session::Session;
+use crate::state::Console;
+use crate::volume_index::is_found;
 use crate::widgets::{self, badge, bytes, card, chips, optional, text};
 
 const MAX_JOBS_SHOWN: usize = 30;
@@ -61,7 +65,7 @@ fn remote_table(session: &Session, remotes: &[Remote]) -> Markup {
         ]
     });
     widgets::table(
-        ["Name", "URL", "Encrypted", ">Limit per node", "Tenants", ">"],
+        ["Name", "URL", "~Encrypted", "~>Limit per node", "~Tenants", ">"],
         rows,
         "No remotes yet. A remote is a bucket or a shared directory that an administrator adds for backups.",
     )
@@ -81,14 +85,14 @@ pub(super) fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
         let percent = u128::from(job.done_bytes) * 100 / u128::from(job.total_bytes.max(1));
         let params = [("job", job.id.as_str()), ("kind", job.kind.word()), ("backup", &backup)];
         [
-            text(job.kind.word()),
             html! {
-                (text(&backup))
+                (widgets::known_as(&backup, job.claim.as_deref()))
                 @if let Some(target) = &job.target { (if job.in_place { " into " } else { " as " }) (widgets::link("volume", target)) }
                 @if let Some(snapshot) = &job.snapshot { div.muted { "previous content: " (text(snapshot)) } }
             },
+            text(job.kind.word()),
             html! { @if !job.remote.is_empty() { (remote_link(&job.remote)) } },
-            badge(&job.state),
+            badge(&job.state_name()),
             html! {
                 @if is_active && job.total_bytes > 0 { (widgets::progress(u8::try_from(percent).unwrap_or(100).into())) }
                 @if let Some(pace) = job.pace { span.muted { (pace.to_string()) " " } }
@@ -102,7 +106,7 @@ pub(super) fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
     });
     html! {
         (widgets::table(
-            ["Kind", "Backup", "Remote", "State", "Progress", "Created", ">"],
+            ["Backup", "Kind", "~Remote", "State", "Progress", "Created", ">"],
             rows,
             "No jobs yet. To start a backup, open a volume.",
         ))
@@ -120,7 +124,11 @@ async fn schedules_card(session: &Session) -> api::Result<Markup> {
 }
 
 /// Not refreshed by the script, because each listing sends billed requests to the bucket.
-pub(crate) async fn remote(session: Session, Path(name): Path<String>) -> Response {
+pub(crate) async fn remote(
+    State(console): State<Console>,
+    session: Session,
+    Path(name): Path<String>,
+) -> Response {
     let remote: Remote = match session.api.send(reads::remote(&name)).await {
         Ok(remote) => remote,
         Err(problem) => return session.page(&name, Err(problem)),
@@ -134,11 +142,11 @@ pub(crate) async fn remote(session: Session, Path(name): Path<String>) -> Respon
         @if !remote.tenants.is_empty() { (button(&session, "remote-revoke", &params)) }
     };
     // The buttons that repair an unreachable remote stay available.
-    let backups = backup_page(&session, &name)
+    let backups = backup_page(&console, &session, &name)
         .await
         .unwrap_or_else(|problem| widgets::problem(&problem));
     let filter = html! { form.filters method="get" data-static {
-        input type="search" name="volume" value=(session.query.get("volume")) placeholder="Volume name" aria-label="Volume name";
+        input type="search" name="volume" value=(session.query.get("volume")) placeholder="Claim or volume" aria-label="Volume";
         button { "Show" }
     } };
     let content = html! {
@@ -169,11 +177,57 @@ fn details(remote: &Remote) -> Markup {
     ])
 }
 
-async fn backup_page(session: &Session, remote: &str) -> api::Result<Markup> {
+/// The volumes of this cluster, with those in the trash, whose claim or name has the words of a search.
+async fn volumes_like(
+    console: &Console,
+    session: &Session,
+    search: &str,
+) -> api::Result<BTreeMap<String, Option<String>>> {
+    let tenant = session.identity.tenant.as_ref();
+    let present = console.volumes.get(&session.api, tenant, false).await?;
+    let deleted: Vec<Volume> = session
+        .api
+        .list(reads::deleted_volumes(&Filter::default()))
+        .await?;
+    let deleted = deleted
+        .iter()
+        .filter_map(|one| Some((one.deleted.as_ref()?.name.clone(), one.claim())));
+    let all = deleted.chain(present.iter().map(|one| (one.name.clone(), one.claim.clone())));
+    Ok(all
+        .filter(|(name, claim)| is_found(&label(name, claim.as_deref()).to_lowercase(), search))
+        .collect())
+}
+
+/// A remote lists the backups of one exact name, which may be that of another cluster's volume. If it has none, the
+/// search is for a part of a name or a claim.
+async fn backup_page(console: &Console, session: &Session, remote: &str) -> api::Result<Markup> {
+    let search = session.query.get("volume");
+    let (is_empty, exact) = backups_of(session, remote, search).await?;
+    if !is_empty || search.is_empty() {
+        return Ok(exact);
+    }
+    let mut similar = volumes_like(console, session, search).await?;
+    if similar.contains_key(search) {
+        similar.clear();
+    }
+    Ok(match (similar.first_key_value(), similar.len()) {
+        (None, _) => exact,
+        (Some((name, _)), 1) => backups_of(session, remote, name).await?.1,
+        (Some(_), count) => html! {
+            p { (count) " volumes match. Choose one:" }
+            ul.steps { @for (name, claim) in similar.iter().take(PAGE_SIZE) {
+                li { a href=(session.query.query_with(&[("volume", name)])) { (text(label(name, claim.as_deref()))) } }
+            } }
+        },
+    })
+}
+
+/// A page of the backups of `volume`, or of all if that is empty. The flag says that there are none.
+async fn backups_of(session: &Session, remote: &str, volume: &str) -> api::Result<(bool, Markup)> {
     let query = &session.query;
     let is_trash = !query.get("deleted").is_empty();
     let filter = Filter {
-        volume: Some(query.get("volume").to_owned()).filter(|name| !name.is_empty()),
+        volume: Some(volume.to_owned()).filter(|name| !name.is_empty()),
         ..Filter::default()
     };
     let (list, other, other_label) = if is_trash {
@@ -190,18 +244,21 @@ async fn backup_page(session: &Session, remote: &str) -> api::Result<Markup> {
         None => session.api.send(reads::status()).await?.cluster_id,
         Some(_) => String::new(),
     };
-    Ok(html! {
-        (widgets::table(
-            ["Name", "Tenant", "Cluster", ">Size", ">Data", ">Uploaded", "Created", ">"],
-            page.items.iter().map(|backup| backup_row(session, backup, &own)),
-            "No backups found.",
-        ))
-        nav.pager aria-label="Pages" {
-            @if !query.get("after").is_empty() { a.button href=(query.query_with(&[("after", "")])) { "First" } }
-            @if let Some(next) = &page.next { a.button href=(query.query_with(&[("after", next)])) { "Next" } }
-            a.button href={ "?deleted=" (other) "&volume=" (encode(query.get("volume"))) } { (other_label) }
-        }
-    })
+    Ok((
+        page.items.is_empty(),
+        html! {
+            (widgets::table(
+                ["Name", "Created", "Tenant", "Cluster", "~>Size", "~>Data", "~>Uploaded", ">"],
+                page.items.iter().map(|backup| backup_row(session, backup, &own)),
+                "No backups found.",
+            ))
+            nav.pager aria-label="Pages" {
+                @if !query.get("after").is_empty() { a.button href=(query.query_with(&[("after", "")])) { "First" } }
+                @if let Some(next) = &page.next { a.button href=(query.query_with(&[("after", next), ("volume", volume)])) { "Next" } }
+                a.button href={ "?deleted=" (other) "&volume=" (encode(volume)) } { (other_label) }
+            }
+        },
+    ))
 }
 
 fn backup_row(session: &Session, backup: &Backup, own_cluster: &str) -> [Markup; 8] {
@@ -216,37 +273,38 @@ fn backup_row(session: &Session, backup: &Backup, own_cluster: &str) -> [Markup;
     let amount = |value| html! { @if is_readable { (size::format(value)) } };
     [
         html! {
-            (text(format!("{}@{}", backup.volume, backup.name)))
+            (widgets::known_as(&format!("{}@{}", backup.volume, backup.name), claim(&backup.properties).as_deref()))
             @if backup.pinned { " " span.muted { "pinned" } }
             @for problem in backup.error.iter().chain(&backup.damage) { div { (badge(&"error")) " " (widgets::sentence(problem)) } }
-            div { (widgets::properties(&backup.properties)) }
+            div { (widgets::properties(backup.properties.iter().filter(|(key, _)| !key.starts_with("kubernetes/")))) }
         },
+        widgets::time(&backup.created),
         optional(backup.tenant.as_ref()),
         html! { @if is_readable { span title=(backup.cluster_id) {
-            @if backup.cluster_id == own_cluster { "this" } @else { (text(backup.cluster_id.rsplit('-').next().unwrap_or_default())) }
+            @if backup.cluster_id == own_cluster { "this" } @else if let Some(name) = &backup.cluster_name { (text(name)) } @else { (text(backup.cluster_id.rsplit('-').next().unwrap_or_default())) }
         } } },
         amount(backup.size_bytes),
         amount(backup.data_bytes),
         amount(backup.uploaded_bytes),
-        widgets::time(&backup.created),
         html! { @if let Some(time) = &backup.expires {
             div.muted { "purged after " (widgets::time(time)) }
             @for id in ["backup-undelete", "backup-purge"] { (button(session, id, &params)) }
         } @else {
-            @if is_readable && backup.volume != CATALOGUE_VOLUME {
-                (button(session, "backup-restore", &params))
-                (button(session, "backup-restore-into", &in_place))
-                (button(session, "backup-open", &params))
-                @if backup.group.is_some() { div {
-                    (button(session, "backup-restore-group", &params))
-                    (button(session, "backup-restore-group-into", &in_place))
-                } }
-            }
-            div {
+            @let can_restore = is_readable && backup.volume != CATALOGUE_VOLUME;
+            @if can_restore { (button(session, "backup-restore", &params)) }
+            (widgets::menu(&html! {
+                @if can_restore {
+                    (button(session, "backup-restore-into", &in_place))
+                    (button(session, "backup-open", &params))
+                    @if backup.group.is_some() {
+                        (button(session, "backup-restore-group", &params))
+                        (button(session, "backup-restore-group-into", &in_place))
+                    }
+                }
                 (button(session, "backup-verify", &params))
                 @if is_readable { (button(session, if backup.pinned { "backup-unpin" } else { "backup-pin" }, &params)) }
                 @if !backup.pinned { (button(session, "backup-delete", &params)) }
-            }
+            }))
         } },
     ]
 }

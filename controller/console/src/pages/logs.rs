@@ -113,7 +113,7 @@ pub(crate) async fn audit(session: Session) -> Response {
             [widgets::time(&entry.time), text(&entry.who), text(&entry.origin), text(&entry.change), text(&entry.outcome), html! { code { (text(&entry.request)) } }]
         });
         html! {
-            div.log { (widgets::table(["Time", "Actor", "From", "Change", "Outcome", "Request"], rows, "No changes match.")) }
+            (widgets::table(["Time", "Actor", "From", "Change", "Outcome", "Request"], rows, "No changes match."))
             (pager(&session, page.next.as_ref(), ["Newest", "Older"]))
         }
     });

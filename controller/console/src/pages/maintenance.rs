@@ -68,7 +68,7 @@ async fn engines(session: &Session) -> api::Result<Markup> {
     let outdated = engines.iter().filter(|engine| engine.outdated).count();
     let rows = engines.iter().take(MAX_ROWS).map(|engine| {
         [
-            link("volume", &engine.volume),
+            widgets::volume(&engine.volume, engine.claim.as_deref()),
             link("node", &engine.node),
             optional(engine.version.as_ref()),
             html! { @if engine.outdated { (badge(&"outdated")) " " } (sentence(&engine.reason)) },

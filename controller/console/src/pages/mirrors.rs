@@ -3,7 +3,7 @@
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::kubernetes::CLAIM;
+use stor_api::kubernetes::{CLAIM, claim};
 use stor_api::objects::{BackupJob, Mirror, MirrorGroup, MirrorState};
 use stor_api::reads;
 
@@ -58,7 +58,9 @@ fn group_actions(group: &MirrorGroup, mirrors: &[Mirror]) -> Vec<&'static str> {
     let members = mirrors
         .iter()
         .filter(|mirror| group.members.iter().any(|one| one.volume_id == mirror.volume_id));
-    let mut actions = vec!["mirror-drill"];
+    // A drill clones the standbys.
+    let has_standby = members.clone().any(|mirror| mirror.state == MirrorState::Standby);
+    let mut actions = Vec::from_iter(has_standby.then_some("mirror-drill"));
     for id in members.flat_map(role_changes).chain(["mirror-group-delete"]) {
         if !actions.contains(&id) {
             actions.push(id);
@@ -85,7 +87,7 @@ fn groups_card(session: &Session, groups: &[MirrorGroup], mirrors: &[Mirror]) ->
             html! { @for id in group_actions(group, mirrors) { (button(session, id, &parameters)) } },
         ]
     };
-    let columns = ["Name", "Primary", "Remote", "Members", "Differences", ""];
+    let columns = ["Name", "Primary", "~Remote", "Members", "Differences", ""];
     html! { @if !groups.is_empty() { (card("Groups", "", widgets::table(columns, groups.iter().map(row), ""))) } }
 }
 
@@ -96,7 +98,7 @@ pub(crate) async fn list(session: Session) -> Response {
 async fn overview(session: &Session) -> api::Result<Markup> {
     let row = |mirror: &Mirror| {
         [
-            link("mirror", &mirror.name),
+            html! { a href={ "/ui/mirrors/" (api::encode(&mirror.name)) } { (widgets::known_as(&mirror.name, claim(&mirror.properties).as_deref())) } },
             html! { (state(mirror)) " " span.muted { (optional(mirror.reason.as_ref())) } },
             data_age(mirror),
             backups::remote_link(&mirror.remote),
@@ -110,11 +112,11 @@ async fn overview(session: &Session) -> api::Result<Markup> {
         "Name",
         "State",
         "Data from",
-        "Remote",
-        "Source",
-        "Schedule",
-        "Tenant",
-        ">Size",
+        "~Remote",
+        "~Source",
+        "~Schedule",
+        "~Tenant",
+        "~>Size",
     ];
     let empty = "No mirrors in this cluster. A mirror keeps a standby copy of another cluster's volume, and is listed where that copy is.";
     let actions = [
@@ -217,5 +219,7 @@ mod tests {
                 "mirror-group-delete"
             ]
         );
+        let primaries = [mirror("1", MirrorState::Primary)];
+        assert!(!group_actions(&group, &primaries).contains(&"mirror-drill"));
     }
 }

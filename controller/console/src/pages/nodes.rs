@@ -13,15 +13,7 @@ use crate::session::Session;
 use crate::widgets::{self, badge, bytes, card, chips, optional, table, text};
 
 fn state(node: &Node) -> Markup {
-    html! {
-        (badge(&node.state_name()))
-        @match node.leaving {
-            Some(NodeLeaving::Drain) => { " " (badge(&"draining")) }
-            Some(NodeLeaving::Lost) => { " " (badge(&"lost")) }
-            None => {}
-        }
-        @if node.cordoned { " " (badge(&"cordoned")) }
-    }
+    html! { (badge(&node.state_name())) @for word in node.conditions() { " " (badge(&word)) } }
 }
 
 pub(crate) async fn list(session: Session) -> Response {
@@ -56,10 +48,10 @@ async fn list_content(session: &Session) -> api::Result<Markup> {
         "Name",
         "State",
         "Kind",
-        "Address",
+        "~Address",
         "Pools",
-        "Transports",
-        "Properties",
+        "~Transports",
+        "~Properties",
     ];
     Ok(html! {
         (widgets::heading("Nodes", buttons))
@@ -176,7 +168,7 @@ fn disk_table(session: &Session, disks: &[Disk]) -> Markup {
         ]
     });
     table(
-        ["Device", ">Size", "Model", "Type", "Use", ">"],
+        ["Device", ">Size", "Model", "~Type", "Use", ">"],
         rows,
         "No disks are known. A node reports its disks while it is online.",
     )

@@ -83,7 +83,7 @@ async fn cluster(session: &Session) -> api::Result<Markup> {
             @if let Ok(io) = &io { (busiest(io)) }
         }
         @if let Ok(io) = &io && tenant.is_empty() {
-            @if !io.tenants.is_empty() { (busy("Tenant", &io.tenants, |name| html! { a href={ "/ui?tenant=" (name) } { (name) } })) }
+            @if !io.tenants.is_empty() { (busy("Tenant", &io.tenants, |one| html! { a href={ "/ui?tenant=" (one.name) } { (one.name) } })) }
             (pool_loads(io))
         }
         (running)
@@ -100,7 +100,7 @@ fn health(status: &Status, subject: &str) -> Markup {
     };
     html! { section class={ "health " (tone) } {
         h2 { (subject) " " (summary) span.code { (widgets::word(&status.health)) } }
-        @for one in &status.checks { (check(one)) }
+        @for one in &status.checks { (check(one, status)) }
     } }
 }
 
@@ -175,12 +175,12 @@ async fn of_tenant(session: &Session, name: &str) -> api::Result<Markup> {
     })
 }
 
-fn check(check: &Check) -> Markup {
+fn check(check: &Check, status: &Status) -> Markup {
     html! {
         div.check {
             p { (widgets::badge(&check.severity)) " " span.code { (check.code) } " " (widgets::sentence(&check.message)) }
             @if !check.remedy.is_empty() { p.remedy { (widgets::sentence(&check.remedy)) } }
-            p.objects { @for object in check.objects.iter().take(ROWS) { (widgets::object(object)) " " } }
+            p.objects { @for object in check.objects.iter().take(ROWS) { (widgets::object(object, status.claim_of(object))) " " } }
         }
     }
 }
@@ -210,10 +210,12 @@ fn pool_loads(io: &IoReport) -> Markup {
 }
 
 fn busiest(io: &IoReport) -> Markup {
-    busy("Volume", &io.volumes, |name| link("volume", name))
+    busy("Volume", &io.volumes, |one| {
+        widgets::volume(&one.name, one.claim.as_deref())
+    })
 }
 
-fn busy(kind: &str, all: &[NamedIo], link: impl Fn(&str) -> Markup) -> Markup {
+fn busy(kind: &str, all: &[NamedIo], link: impl Fn(&NamedIo) -> Markup) -> Markup {
     let noun = kind.to_lowercase();
     let busy = all
         .iter()
@@ -225,7 +227,7 @@ fn busy(kind: &str, all: &[NamedIo], link: impl Fn(&str) -> Markup) -> Markup {
             .flatten()
             .reduce(f64::max);
         [
-            link(&volume.name),
+            link(volume),
             text(chart::iops(rates.read_iops + rates.write_iops)),
             text(chart::throughput(
                 rates.read_bytes_per_second + rates.write_bytes_per_second,
@@ -237,7 +239,7 @@ fn busy(kind: &str, all: &[NamedIo], link: impl Fn(&str) -> Markup) -> Markup {
         &format!("Busiest {noun}s"),
         "",
         table(
-            [kind, ">IOPS", ">Throughput", ">Latency"],
+            [kind, ">IOPS", "~>Throughput", "~>Latency"],
             rows,
             &format!("No {noun} has I/O at the moment."),
         ),
@@ -252,7 +254,7 @@ fn work(descriptions: &[String], volumes: &[Summary]) -> Markup {
     let rows: Vec<_> = running
         .map(|(volume, (kind, percent))| {
             [
-                link("volume", &volume.name),
+                widgets::volume(&volume.name, volume.claim.as_deref()),
                 text(kind),
                 widgets::progress(percent),
             ]
@@ -260,7 +262,7 @@ fn work(descriptions: &[String], volumes: &[Summary]) -> Markup {
         .collect();
     html! {
         @if descriptions.is_empty() || !rows.is_empty() {
-            (table(["Volume", "Operation", "Progress"], rows, "No resync or scrub is running."))
+            (table(["Volume", "Operation", "Progress"], rows, "Nothing is running."))
         }
         ul.steps {
             @for description in descriptions.iter().take(ROWS) { li { (widgets::sentence(description)) } }

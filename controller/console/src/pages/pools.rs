@@ -39,20 +39,22 @@ pub(super) fn notices(pools: &[Pool]) -> Markup {
 pub(super) fn table(session: &Session, pools: &[Pool], empty: &str) -> Markup {
     let rows = pools.iter().map(|pool| {
         let params = [("node", pool.node.as_str()), ("pool", &pool.name)];
+        let shown = |value: Markup| html! { @if !pool.is_redacted() { (value) } };
         [
             html! { (text(&pool.name)) p.muted { (text(&pool.kind)) " " (text(&pool.dir)) } },
             widgets::link("node", &pool.node),
             badge(&pool.state),
             html! { (widgets::capacity(pool.free_bytes, pool.capacity_bytes)) (widgets::forecast(pool.full_in_seconds)) },
-            bytes(pool.promised_bytes),
-            number(pool.replicas),
-            html! { (pool.checksum_errors) @if pool.checksum_errors > 0 { p.muted { (pool.checksum_repairs) " repaired" } } },
+            shown(bytes(pool.promised_bytes)),
+            shown(number(pool.replicas)),
+            html! { @if pool.checksum_errors > 0 { (pool.checksum_errors) p.muted { (pool.checksum_repairs) " repaired" } } },
             chips(&pool.tags),
-            html! { (button(session, "pool-set", &params))
+            html! { (button(session, "pool-set", &params)) (widgets::menu(&html! {
                 @if pool.kind != "file" { (button(session, "pool-extend", &params)) }
                 @if pool.state != PoolState::Ready { (button(session, "pool-replace", &params)) }
                 @if pool.checksum_errors > 0 { (button(session, "pool-clear-errors", &params)) }
-            (button(session, "pool-delete", &params)) },
+                (button(session, "pool-delete", &params))
+            })) },
         ]
     });
     widgets::table(
@@ -61,10 +63,10 @@ pub(super) fn table(session: &Session, pools: &[Pool], empty: &str) -> Markup {
             "Node",
             "State",
             "Used",
-            ">Provisioned",
-            ">Replicas",
+            "~>Provisioned",
+            "~>Replicas",
             ">Checksum errors",
-            "Tags",
+            "~Tags",
             ">",
         ],
         rows,

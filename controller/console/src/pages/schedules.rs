@@ -52,12 +52,12 @@ pub(super) fn table(session: &Session, schedules: &[Schedule], empty: &str) -> M
         "Name",
         "Cron",
         "Target",
-        "Remote",
-        "Keep",
+        "~Remote",
+        "~Keep",
         "State",
-        ">Volumes",
-        ">Snapshots",
-        "Next run",
+        "~>Volumes",
+        "~>Snapshots",
+        "~Next run",
         ">",
     ];
     widgets::table(columns, rows, empty)

@@ -9,6 +9,7 @@ use stor_api::size;
 
 use crate::actions::button;
 use crate::session::Session;
+use crate::volume_index::is_found;
 use crate::widgets::{self, badge, chips, number, optional, text};
 
 /// A page with one table of objects.
@@ -41,13 +42,13 @@ pub(crate) async fn classes(session: Session) -> Response {
         columns: [
             "Name",
             ">Replicas",
-            "Pool",
-            "Tags",
-            "Spread over",
-            "Locality",
-            "Transport",
-            "I/O ceiling",
-            "Keeps deleted",
+            "~Pool",
+            "~Tags",
+            "~Spread over",
+            "~Locality",
+            "~Transport",
+            "~I/O ceiling",
+            "~Keeps deleted",
             ">Volumes",
             ">",
         ],
@@ -106,9 +107,9 @@ pub(crate) async fn tenants(session: Session) -> Response {
             "Size",
             "Volumes",
             "Snapshots",
-            "I/O total",
-            "I/O ceiling",
-            ">Nodes",
+            "~I/O total",
+            "~I/O ceiling",
+            "~>Nodes",
             ">",
         ],
         empty: "No tenants yet. Give each Kubernetes cluster or team its own tenant, with quotas.",
@@ -116,7 +117,10 @@ pub(crate) async fn tenants(session: Session) -> Response {
     let row = |tenant: &Tenant| {
         let [size, volumes, snapshots] = quotas(tenant);
         let params = [("tenant", tenant.name.as_str()), ("role", "tenant")];
-        let buttons = html! { @for id in ["tenant-set", "tenant-ceiling", "tenant-token", "tenant-delete"] { (button(&session, id, &params)) } };
+        let buttons = html! {
+            (button(&session, "tenant-set", &params))
+            (widgets::menu(&html! { @for id in ["tenant-ceiling", "tenant-token", "tenant-delete"] { (button(&session, id, &params)) } }))
+        };
         [
             html! { a href={ "/ui/volumes?tenant=" (tenant.name) } { (tenant.name) } },
             size,
@@ -136,7 +140,7 @@ pub(crate) async fn tokens(session: Session) -> Response {
         title: "Tokens",
         read: reads::tokens(),
         create: "token-create",
-        columns: ["Name", "Role", "Tenant", "Creator", "Created", "Expires", ">"],
+        columns: ["Name", "Role", "Tenant", "~Creator", "~Created", "Expires", ">"],
         empty: "No tokens.",
     };
     let row = |token: &Token| {
@@ -169,7 +173,7 @@ pub(crate) async fn sessions(session: Session) -> Response {
             html! { (button(&session, "session-delete", &params)) (button(&session, "session-delete-user", &params[1..])) },
         ]
     };
-    let columns = ["User", "Role", "Tenant", "Kind", "Started ↓", "Expires", ">"];
+    let columns = ["User", "Role", "Tenant", "~Kind", "Started ↓", "~Expires", ">"];
     let search = session.query.get("search");
     let content =
         session
@@ -184,17 +188,13 @@ pub(crate) async fn sessions(session: Session) -> Response {
                         one.role,
                         one.tenant.as_deref().unwrap_or_default()
                     );
-                    fields.to_lowercase().contains(&search.to_lowercase())
+                    is_found(&fields.to_lowercase(), search)
                 });
                 all.sort_by(|a, b| b.created.cmp(&a.created));
                 html! {
                     (widgets::heading("Sessions", ""))
                     section.card {
-                        form.filters method="get" action="/ui/sessions" role="search" {
-                            input type="search" name="search" value=(search) aria-label="Search"
-                                placeholder="Search by user, role or tenant" autocomplete="off";
-                            noscript { button { "Search" } }
-                        }
+                        (widgets::search(search, "Search by user, role or tenant"))
                         div #results { (widgets::table(columns, all.iter().map(row), "No sessions.")) }
                     }
                 }
@@ -210,8 +210,8 @@ pub(crate) async fn webhooks(session: Session) -> Response {
         columns: [
             "Name",
             "Receiver",
-            "Format",
-            "Lowest severity",
+            "~Format",
+            "~Lowest severity",
             "Last delivery",
             ">",
         ],
@@ -226,7 +226,7 @@ pub(crate) async fn webhooks(session: Session) -> Response {
             html! { @if let Some(last) = &webhook.last_delivery {
                 (badge(&if last.delivered { "delivered" } else { "failed" })) " " (widgets::age(&last.time))
                 p.muted { (text(&last.result)) }
-            } },
+            } @else { span.muted { "none since the leader's start" } } },
             html! { @for id in ["webhook-test", "webhook-delete"] { (button(&session, id, &[("webhook", &webhook.name)])) } },
         ]
     };
@@ -242,8 +242,8 @@ pub(crate) async fn controllers(session: Session) -> Response {
             "Name",
             "Role",
             "State",
-            "API address",
-            "Peer address",
+            "~API address",
+            "~Peer address",
             ">Log entries behind",
             ">",
         ],

@@ -28,7 +28,13 @@ pub(crate) async fn list(session: Session) -> Response {
         ]
     };
     let columns = [
-        "Name", "State", "Volume", "Protocol", "Address", "Gateway", "Spares",
+        "Name",
+        "State",
+        "Volume",
+        "~Protocol",
+        "Address",
+        "Gateway",
+        "~Spares",
     ];
     let empty =
         "No targets yet. A target exports a volume over iSCSI or NVMe/TCP to hosts without a satellite.";

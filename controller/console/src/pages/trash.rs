@@ -7,17 +7,15 @@ use stor_api::reads::{self, Filter};
 
 use crate::actions::button;
 use crate::session::Session;
-use crate::volume_index::claim;
 use crate::widgets::{self, optional, text};
 
 pub(crate) async fn page(session: Session) -> Response {
     let row = |volume: &Volume| {
         let deleted = volume.deleted.clone().unwrap_or_default();
         [
-            html! { a href={ "/ui/volumes/" (volume.name) } { (text(&deleted.name)) } },
-            text(claim(volume)),
+            html! { a href={ "/ui/volumes/" (volume.name) } { (widgets::known_as(&deleted.name, volume.claim().as_deref())) } },
             widgets::bytes(volume.size_bytes),
-            widgets::bytes(volume.replicas.iter().map(|one| one.allocated_bytes).sum()),
+            widgets::bytes(volume.allocated_bytes()),
             optional(volume.tenant.as_ref()),
             widgets::age(&deleted.time),
             deleted
@@ -29,10 +27,9 @@ pub(crate) async fn page(session: Session) -> Response {
     };
     let columns = [
         "Name",
-        "Claim",
         ">Size",
-        ">Allocated",
-        "Tenant",
+        "~>Allocated",
+        "~Tenant",
         "Deleted",
         "Purged after",
         ">",

@@ -14,48 +14,87 @@ use crate::session::Session;
 use crate::widgets::{self, badge, bytes, card, link, optional, text, tone, word};
 
 pub(crate) async fn page(session: Session, Path(name): Path<String>) -> Response {
-    session.page(&name, content(&session, &name).await)
+    match session.api.send(reads::volume(&name)).await {
+        Ok(volume) => session.page(&volume.claim().unwrap_or(name), content(&session, &volume).await),
+        Err(problem) => session.page(&name, Err(problem)),
+    }
 }
 
-async fn content(session: &Session, name: &str) -> api::Result<Markup> {
-    let volume = session.api.send(reads::volume(name)).await?;
+/// The usual actions, and a menu with the others. An action that the volume's role always forbids is left out.
+fn buttons(session: &Session, volume: &Volume, has_snapshots: bool) -> Markup {
+    let offer = |ids: &[(&str, bool)]| {
+        html! {
+            @for (id, _) in ids.iter().filter(|(_, applies)| *applies) { (button(session, id, &[("volume", &volume.name)])) }
+        }
+    };
+    if volume.view_ends.is_some() {
+        return offer(&[("volume-attach", true), ("volume-delete", true)]);
+    }
+    let is_usable = volume.attach_obstacle().is_none();
+    let (is_own, is_exported) = (!volume.standby, volume.target.is_some());
+    let can_go = is_own && !is_exported;
+    html! {
+        (offer(&[
+            ("volume-attach", is_usable && !is_exported),
+            ("snapshot-create", is_usable),
+            ("backup-create", is_usable),
+            ("volume-resize", is_own),
+        ]))
+        (widgets::menu(&offer(&[
+            ("volume-clone", true),
+            ("volume-rename", !is_exported),
+            ("volume-protect", !volume.protected),
+            ("volume-unprotect", volume.protected),
+            ("volume-class", true),
+            ("volume-limits", true),
+            ("volume-checksums", true),
+            ("volume-properties", true),
+            ("volume-replicas", true),
+            ("volume-min-in-sync", true),
+            ("replica-add", true),
+            ("volume-scrub", !is_scrubbed(volume)),
+            ("schedule-join", true),
+            ("schedule-create", true),
+            ("volume-accept-no-backups", volume.schedules.is_empty()),
+            ("volume-retire", can_go && has_snapshots),
+            ("volume-delete", can_go),
+        ])))
+    }
+}
+
+async fn content(session: &Session, volume: &Volume) -> api::Result<Markup> {
+    let name = volume.name.as_str();
     let snapshots = session.api.list(reads::snapshots(&Filter::volume(name))).await?;
-    let io = session.api.send(reads::io(Some(name), 1)).await?;
     let events = logs::events_card(session, &format!("volume/{name}")).await?;
-    let params = [("volume", name)];
-    let protection = if volume.protected {
-        "volume-unprotect"
-    } else {
-        "volume-protect"
+    let (state, claim) = (volume.state_name(), volume.claim());
+    let heading = |name: &str, buttons| {
+        html! {
+            (widgets::heading(html! { (text(claim.as_deref().unwrap_or(name))) " " (badge(&state)) }, buttons))
+            @if claim.is_some() { p.subtitle { code { (text(name)) } } }
+        }
     };
-    let state = word(&volume.state);
-    let offer = |ids: &[&str]| html! { @for id in ids { (button(session, id, &params)) } };
-    let buttons = match (&volume.deleted, &volume.target) {
-        (Some(_), _) => trash::buttons(session, &volume),
-        _ if volume.view_ends.is_some() => offer(&["volume-attach", "volume-delete"]),
-        (None, Some(_)) => offer(&["volume-resize", "volume-clone", "backup-create", protection]),
-        (None, None) => offer(&[
-            "volume-attach",
-            "volume-resize",
-            "volume-clone",
-            "backup-create",
-            "volume-rename",
-            protection,
-            "volume-delete",
-        ]),
-    };
-    let schedule_buttons = html! {
-        (offer(&["schedule-join", "schedule-create"]))
-        @if volume.schedules.is_empty() { (offer(&["volume-accept-no-backups"])) }
-    };
-    let snapshot_buttons = html! {
-        (offer(&["snapshot-create"]))
-        @if !snapshots.is_empty() && !volume.retired && volume.target.is_none() { (offer(&["volume-retire"])) }
-    };
+    let snapshot_card = card(
+        "Snapshots",
+        "",
+        snapshots::table(session, &snapshots, Some(volume)),
+    );
+    if let Some(deleted) = &volume.deleted {
+        return Ok(html! {
+            (heading(&deleted.name, trash::buttons(session, volume)))
+            p.notice.neutral {
+                "Deleted " (widgets::age(&deleted.time)) ". "
+                @if let Some(time) = &deleted.expires { "It is purged after " (widgets::time(time)) "." }
+            }
+            (card("Details", "", details(volume)))
+            (snapshot_card)
+            (events)
+        });
+    }
+    let io = session.api.send(reads::io(Some(name), 1)).await?;
     Ok(html! {
-        (widgets::heading(html! { (text(name)) " " (badge(&state)) }, buttons))
+        (heading(name, buttons(session, volume, !snapshots.is_empty())))
         @if !volume.reason.is_empty() && volume.state != VolumeState::Healthy {
-            p class={ "notice " (tone(&state)) } { (widgets::sentence(&volume.reason)) }
+            p class={ "notice " (tone(state)) } { (widgets::sentence(&volume.reason)) }
         }
         @if let Some((reason, remedy)) = volume.attach_obstacle() {
             p.notice.warn {
@@ -63,7 +102,7 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
                 @if volume.standby && session.may("mirrors_get") { "See the mirror " (link("mirror", name)) "." }
             }
         }
-        (source(&volume))
+        (source(volume))
         @if let Some(target) = &volume.target {
             p.notice.neutral {
                 "Other hosts use this volume through the target "
@@ -75,14 +114,14 @@ async fn content(session: &Session, name: &str) -> api::Result<Markup> {
                 "Its class has changed in " (volume.outdated_rules.join(", ")) ". Set the class again to apply that."
             }
         }
-        (damage(session, &volume))
+        (damage(session, volume))
         div.columns.wide-first {
-            (card("Attachments and replicas", offer(&["replica-add", "volume-replicas", "volume-min-in-sync"]), diagram(session, &volume)))
-            (card("Details", offer(&["volume-class", "volume-limits", "volume-checksums", "volume-properties"]), details(&volume)))
+            (card("Attachments and replicas", "", diagram(session, volume)))
+            (card("Details", "", details(volume)))
         }
-        div.columns { (card("Backups", schedule_buttons, backup_facts(session, &volume))) (scrub(session, &volume)) }
+        div.columns { (card("Backups", "", backup_facts(session, volume))) (scrub(session, volume)) }
+        (snapshot_card)
         (chart::all(&io))
-        (card("Snapshots", snapshot_buttons, snapshots::table(session, &snapshots, false)))
         (card("Export", html! {}, html! {
             p.muted { "Write the volume to a raw, qcow2 or VMDK image. It may stay in use." }
             (widgets::command(&format!("storctl volume export {0} {0}.img", volume.name)))
@@ -131,16 +170,13 @@ fn backup_facts(session: &Session, volume: &Volume) -> Markup {
     widgets::facts(&[("Last backup", last), ("Schedules", schedules)])
 }
 
+fn is_scrubbed(volume: &Volume) -> bool {
+    let scrub = volume.scrub.as_ref();
+    scrub.is_some_and(|scrub| scrub.state == ScrubState::Running)
+}
+
 fn scrub(session: &Session, volume: &Volume) -> Markup {
-    let is_running = volume
-        .scrub
-        .as_ref()
-        .is_some_and(|scrub| scrub.state == ScrubState::Running);
-    let action = if is_running {
-        "scrub-cancel"
-    } else {
-        "volume-scrub"
-    };
+    let is_running = is_scrubbed(volume);
     let content = html! { @if let Some(scrub) = &volume.scrub {
         @if is_running { (widgets::progress(scrub.percent)) }
         p {
@@ -149,11 +185,8 @@ fn scrub(session: &Session, volume: &Volume) -> Markup {
         }
         @if !scrub.reason.is_empty() { p.muted { (widgets::sentence(&scrub.reason)) } }
     } @else { p.muted { "Never scrubbed." } } };
-    card(
-        "Scrub",
-        button(session, action, &[("volume", &volume.name)]),
-        content,
-    )
+    let cancel = html! { @if is_running { (button(session, "scrub-cancel", &[("volume", &volume.name)])) } };
+    card("Scrub", cancel, content)
 }
 
 fn damage(session: &Session, volume: &Volume) -> Markup {
@@ -181,7 +214,7 @@ fn diagram(session: &Session, volume: &Volume) -> Markup {
                 @for one in &volume.attachments { li { (attachment(session, one, volume.target.is_none())) } }
                 @if volume.attachments.is_empty() { li { div.box.absent { "Not attached" } } }
             }
-            div class={ "box centre " (tone(&word(&volume.state))) } { strong { (text(&volume.name)) } (bytes(volume.size_bytes)) }
+            div class={ "box centre " (tone(volume.state_name())) } { strong { (text(volume.claim().as_ref().unwrap_or(&volume.name))) } (bytes(volume.size_bytes)) }
             ul.below aria-label="Replicas" { @for one in &volume.replicas { li { (replica(session, one)) } } }
         }
     }
@@ -218,10 +251,10 @@ fn replica(session: &Session, replica: &Replica) -> Markup {
             @if let Some(percent) = replica.resync_percent.filter(|_| !replica.in_sync || replica.resync_left_bytes.is_some()) { (widgets::progress(percent)) }
             @if replica.leaving { span { "being removed" } }
             @if !replica.reason.is_empty() { span { (widgets::sentence(&replica.reason)) } }
-            div.buttons {
+            div.buttons { (widgets::menu(&html! {
                 (button(session, "replica-move", &[("volume", volume), ("from", &replica.node), ("replaces", &id)]))
                 (button(session, "replica-remove", &[("volume", volume), ("node", &replica.node), ("replica", &id)]))
-            }
+            })) }
         }
     }
 }
@@ -232,6 +265,7 @@ fn details(volume: &Volume) -> Markup {
             "Size",
             html! { (bytes(volume.size_bytes)) @if let Some(target) = volume.growing_to_bytes { ", growing to " (bytes(target)) } },
         ),
+        ("Allocated", bytes(volume.allocated_bytes())),
         ("Sector size", html! { (volume.sector_size) " bytes" }),
         ("Checksums", text(volume.checksums.to_string())),
         (
@@ -270,6 +304,6 @@ fn details(volume: &Volume) -> Markup {
         ("Properties", widgets::properties(&volume.properties)),
         ("Created", widgets::time(&volume.created)),
         ("Former names", widgets::chips(&volume.former_names)),
-        ("Id", html! { code { (volume.id) } }),
+        ("ID", html! { code { (volume.id) } }),
     ])
 }

@@ -3,27 +3,29 @@
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use stor_api::objects::VolumeState;
+use stor_api::kubernetes::label;
 
 use crate::actions::{self, button};
 use crate::params::{Params, SELECTION};
 use crate::session::Session;
 use crate::state::Console;
-use crate::volume_index::Summary;
+use crate::table::{Column, table_of};
+use crate::volume_index::{Summary, is_found};
 use crate::widgets::{self, link, text};
 
 const PAGE_SIZE: usize = actions::MAX_SELECTED;
 
 /// The states, worst first.
-const STATES: [VolumeState; 8] = [
-    VolumeState::Failed,
-    VolumeState::Suspended,
-    VolumeState::CatalogueBehind,
-    VolumeState::Degraded,
-    VolumeState::Unknown,
-    VolumeState::Creating,
-    VolumeState::Deleting,
-    VolumeState::Healthy,
+const STATES: [&str; 9] = [
+    "failed",
+    "suspended",
+    "catalogue-behind",
+    "restore-incomplete",
+    "degraded",
+    "unknown",
+    "creating",
+    "deleting",
+    "healthy",
 ];
 
 /// The choices of the filter for volumes without a recent backup.
@@ -58,19 +60,14 @@ pub(crate) async fn page(State(console): State<Console>, session: Session) -> Re
 
 /// The volumes that match the query, in its order.
 fn select<'a>(volumes: &'a [Summary], query: &Params) -> Vec<&'a Summary> {
-    let search = query.get("search").to_lowercase();
-    let state = STATES
-        .into_iter()
-        .find(|state| widgets::word(state) == query.get("state"));
+    let (search, state) = (query.get("search"), query.get("state"));
     let [node, class, tenant] = LINKED_FILTERS.map(|name| query.get(name));
     let attached = query.get("attached");
     let max_age = stor_input::duration::seconds(query.get("no_backup_within")).ok();
     let since = max_age.map(|age| jiff::Timestamp::now().as_second().saturating_sub_unsigned(age));
     let matches = |volume: &&Summary| {
-        search
-            .split_whitespace()
-            .all(|word| volume.search_text.contains(word))
-            && state.is_none_or(|state| volume.state == state)
+        is_found(&volume.search_text, search)
+            && (state.is_empty() || volume.state == state)
             && (attached.is_empty() || volume.attached.is_empty() == (attached == "no"))
             && since.is_none_or(|since| lacks_backup(volume, since))
             && (node.is_empty() || volume.nodes.iter().any(|one| one == node))
@@ -82,7 +79,6 @@ fn select<'a>(volumes: &'a [Summary], query: &Params) -> Vec<&'a Summary> {
         "state" => selected.sort_by_key(|volume| STATES.iter().position(|state| *state == volume.state)),
         "size" => selected.sort_by_key(|volume| volume.size_bytes),
         "allocated" => selected.sort_by_key(|volume| volume.allocated_bytes),
-        "claim" => selected.sort_by_key(|volume| &volume.claim),
         "class" => selected.sort_by_key(|volume| &volume.class),
         "tenant" => selected.sort_by_key(|volume| &volume.tenant),
         "last backup" => selected.sort_by_key(|volume| volume.last_backup),
@@ -98,7 +94,7 @@ fn select<'a>(volumes: &'a [Summary], query: &Params) -> Vec<&'a Summary> {
 /// Whether the volume needs backups, and has none of data from after the Unix time `since`.
 fn lacks_backup(volume: &Summary, since: i64) -> bool {
     !volume.is_standby
-        && volume.state != VolumeState::Deleting
+        && volume.state != "deleting"
         && volume.last_backup.is_none_or(|time| {
             time.as_second() < since || stor_input::duration::age(time, jiff::Timestamp::now()).is_none()
         })
@@ -116,10 +112,10 @@ fn filters(query: &Params) -> Markup {
     html! {
         form.filters method="get" action="/ui/volumes" role="search" {
             input type="search" name="search" value=(query.get("search")) aria-label="Search"
-                placeholder="Search by name, id or property" autocomplete="off";
+                placeholder="Search by claim, name, ID or property" autocomplete="off";
             select name="state" aria-label="State" {
                 option value="" { "Any state" }
-                @for state in STATES.iter().map(widgets::word) { option selected[state == query.get("state")] { (state) } }
+                @for state in STATES { option selected[state == query.get("state")] { (state) } }
             }
             select name="attached" aria-label="Attachment" {
                 @for (value, label) in [("", "Attached or not"), ("yes", "Attached"), ("no", "Detached")] {
@@ -154,12 +150,12 @@ fn results(volumes: &[Summary], query: &Params, can_select: bool) -> Markup {
     let rows = selected.iter().skip(first).take(PAGE_SIZE).map(|volume| {
         [
             html! {
-                @if can_select { input type="checkbox" form="selection" name=(SELECTION) value=(volume.name) aria-label={ "Select " (volume.name) }; }
-                (link("volume", &volume.name))
+                @if can_select { input type="checkbox" form="selection" name=(SELECTION) value=(volume.name) aria-label={ "Select " (label(&volume.name, volume.claim.as_deref())) }; }
+                (widgets::volume(&volume.name, volume.claim.as_deref()))
                 @if volume.is_protected { " " span.chip { "protected" } }
             },
             widgets::badge(&volume.state),
-            text(&volume.claim), widgets::bytes(volume.size_bytes), widgets::bytes(volume.allocated_bytes),
+            widgets::bytes(volume.size_bytes), widgets::bytes(volume.allocated_bytes),
             html! { (volume.in_sync) " of " (volume.replicas) },
             html! { @for node in &volume.attached { (link("node", node)) " " } },
             text(&volume.class),
@@ -169,8 +165,9 @@ fn results(volumes: &[Summary], query: &Params, can_select: bool) -> Markup {
             widgets::age(&volume.created),
         ]
     });
-    let sortable = |title: &str| {
-        let key = title.to_lowercase();
+    let sortable = |spec| {
+        let mut column = Column::new(spec);
+        let key = column.title().to_lowercase();
         let current = Some(query.get("sort"))
             .filter(|sort| !sort.is_empty())
             .unwrap_or("name");
@@ -179,27 +176,24 @@ fn results(volumes: &[Summary], query: &Params, can_select: bool) -> Markup {
             Some(_) => (key, " ↓"),
             None => (key, ""),
         };
-        (
-            html! { a href=(query.query_with(&[("sort", &next), ("page", "")])) { (title) (arrow) } },
-            ["Size", "Allocated"].contains(&title),
-        )
+        column.content = html! {
+            @if can_select && spec == "Name" { input #select-all type="checkbox" aria-label="Select all"; }
+            a href=(query.query_with(&[("sort", &next), ("page", "")])) { (column.title()) (arrow) }
+        };
+        column
     };
-    let titles = [
-        (
-            html! { @if can_select { input #select-all type="checkbox" aria-label="Select all"; } (sortable("Name").0) },
-            false,
-        ),
+    let columns = [
+        sortable("Name"),
         sortable("State"),
-        sortable("Claim"),
-        sortable("Size"),
-        sortable("Allocated"),
-        (text("In sync"), true),
-        (text("Attached to"), false),
-        sortable("Class"),
-        sortable("Tenant"),
-        sortable("Last backup"),
-        (text("Schedules"), false),
-        sortable("Created"),
+        sortable("~>Size"),
+        sortable("~>Allocated"),
+        Column::new("~>In sync"),
+        Column::new("~Attached to"),
+        sortable("~Class"),
+        sortable("~Tenant"),
+        sortable("~Last backup"),
+        Column::new("~Schedules"),
+        sortable("~Created"),
     ];
     let empty = if volumes.is_empty() {
         "No volumes yet. Create one here, with storctl, or with a PersistentVolumeClaim."
@@ -208,7 +202,7 @@ fn results(volumes: &[Summary], query: &Params, can_select: bool) -> Markup {
     };
     let to_page = |page: usize, label| html! { a.button href=(query.query_with(&[("page", &page.to_string())])) { (label) } };
     html! {
-        (widgets::table_with_titles(&titles, rows, empty))
+        (table_of(&columns, rows, empty))
         @if !selected.is_empty() { nav.pager aria-label="Pages" {
             span.muted { (first + 1) "–" (selected.len().min(first + PAGE_SIZE)) " of " (selected.len()) }
             @if page > 1 { (to_page(page - 1, "Previous")) }
@@ -224,14 +218,10 @@ mod tests {
     fn volumes() -> Vec<Summary> {
         let volume = |index: u64| Summary {
             name: format!("v{index:05}"),
-            state: if index % 1000 == 7 {
-                VolumeState::Degraded
-            } else {
-                VolumeState::Healthy
-            },
+            state: if index % 1000 == 7 { "degraded" } else { "healthy" },
             size_bytes: (index % 100) << 20,
             allocated_bytes: 0,
-            claim: String::new(),
+            claim: None,
             in_sync: 2,
             replicas: 2,
             attached: Vec::new(),

@@ -87,6 +87,10 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
         id: row.id.to_string(),
         kind: row::kind_of(&row.task),
         schedule: row.task.run().map(|run| run.schedule.clone()),
+        claim: row
+            .task
+            .description()
+            .and_then(|one| stor_api::kubernetes::claim(&one.properties)),
         ..BackupJob::default()
     };
     match row.task {
@@ -141,11 +145,9 @@ pub fn job(row: Job, observed: &Observations, tenant: Option<&str>) -> BackupJob
             .cloned();
         if !job.nodes.is_empty() {
             job.state = BackupJobState::Running;
-        } else if job.in_place {
-            job.reason = Some("waiting for the snapshot, the resize or the engine of the volume".to_owned());
-        } else if job.target.is_some() && has_waited {
+        } else if job.target.is_some() && !job.in_place && has_waited {
             job.reason = Some("waiting for the nodes of the replicas that lack data".to_owned());
-        } else if has_waited {
+        } else if job.in_place && observed.job_waits.contains_key(&row.id) || has_waited {
             let earlier = || "waiting for other jobs of its volume or its schedule".to_owned();
             job.reason = Some(observed.job_waits.get(&row.id).map_or_else(earlier, Clone::clone));
         }

@@ -1,6 +1,6 @@
-//! Health checks for blocked evacuations and rebuilds.
+//! The progress of evacuations, and the health checks for those and the rebuilds that are blocked.
 
-use stor_api::objects::{Check, Severity};
+use stor_api::objects::{Check, DrainState, Severity};
 use stor_catalogue::node::{EvacuationMode, Node};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplicaPhase};
 use stor_proto::satellite::SnapshotReplicaState;
@@ -46,8 +46,56 @@ fn not_rebuilt(facts: &StatusInputs<'_>) -> Vec<Check> {
     steps.filter_map(blocked).collect()
 }
 
-fn stuck(node: &Node, facts: &StatusInputs<'_>) -> Option<Check> {
-    let replicas = facts.evacuation.iter().filter(|step| step.node == node.name);
+/// The progress of a node's drain. `steps` and `snapshots` include those of the node.
+pub fn drain(
+    node: &Node,
+    steps: &[Step],
+    snapshots: &[Snapshot],
+    observed: &Observations,
+) -> Option<DrainState> {
+    let has_copy = |one: &Snapshot| {
+        let mut copies = one.replicas.values();
+        copies.any(|copy| copy.node == node.name && copy.phase != SnapshotReplicaPhase::Deleting)
+    };
+    (node.evacuation == Some(EvacuationMode::Drain)).then(|| {
+        if !obstacles(node, steps, snapshots, observed).is_empty() {
+            DrainState::Blocked
+        } else if steps.iter().any(|step| step.node == node.name) || snapshots.iter().any(has_copy) {
+            DrainState::Moving
+        } else {
+            DrainState::Finished
+        }
+    })
+}
+
+/// A line for each node that still has replicas to give up.
+pub(super) fn work(facts: &StatusInputs<'_>) -> Vec<String> {
+    let line = |node: &Node| {
+        let verb = match node.evacuation? {
+            EvacuationMode::Drain => "move",
+            EvacuationMode::Lost => "rebuild",
+        };
+        let left = facts
+            .evacuation
+            .iter()
+            .filter(|step| step.node == node.name)
+            .count();
+        let blocked = match obstacles(node, facts.evacuation, facts.snapshots, facts.observed).len() {
+            0 if left == 0 => return None,
+            0 => String::new(),
+            count => format!(", blocked: {count}"),
+        };
+        Some(format!(
+            "node {}: replicas left to {verb}: {left}{blocked}",
+            node.name
+        ))
+    };
+    facts.node_rows.iter().filter_map(line).collect()
+}
+
+/// What cannot be moved off a node, and why.
+fn obstacles(node: &Node, steps: &[Step], snapshots: &[Snapshot], observed: &Observations) -> Vec<String> {
+    let replicas = steps.iter().filter(|step| step.node == node.name);
     let replicas = replicas.filter_map(|step| match &step.action {
         EvacuationAction::Blocked(reason) | EvacuationAction::Kept(reason) => {
             Some(format!("the replica of volume {} ({reason})", step.volume))
@@ -67,12 +115,16 @@ fn stuck(node: &Node, facts: &StatusInputs<'_>) -> Option<Check> {
             && one.phase == SnapshotPhase::Ready
             && copies.any(|copy| copy.node == node.name && copy.phase == SnapshotReplicaPhase::Ready)
     };
-    let snapshots = facts.snapshots.iter().filter(holds);
+    let snapshots = snapshots.iter().filter(holds);
     let snapshots = snapshots.filter_map(|one| {
-        let reason = rebuild_error(one, facts.observed)?;
+        let reason = rebuild_error(one, observed)?;
         Some(format!("snapshot {} ({reason})", one.full_name()))
     });
-    let all: Vec<String> = replicas.chain(snapshots).collect();
+    replicas.chain(snapshots).collect()
+}
+
+fn stuck(node: &Node, facts: &StatusInputs<'_>) -> Option<Check> {
+    let all = obstacles(node, facts.evacuation, facts.snapshots, facts.observed);
     if all.is_empty() {
         return None;
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::objects::{
     Check, Controller, ControllerRole, Health, Node, NodeState, Replica, ReplicaState, Severity, Status,
-    Tombstone, TombstoneState, Volume, VolumeState,
+    Tombstone, TombstoneState, Volume, VolumeState, volume_of,
 };
 use stor_catalogue::volume;
 use stor_proto::satellite::FaultKind;
@@ -64,11 +64,13 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
         inputs.observed,
     ));
     let (health, checks) = rank(checks);
+    let drains = evacuation::work(&inputs);
     let rollout = inputs
         .engine_rollout
         .progress()
         .map(|line| format!("engines: {line}"));
     Status {
+        claims: claims(&checks, inputs.volumes),
         cluster_name: None,
         cluster_id: inputs.cluster_id,
         version: env!("CARGO_PKG_VERSION").into(),
@@ -80,6 +82,7 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
         volumes: summary::count_volumes(inputs.rows, inputs.volumes, inputs.quiet_volumes),
         work: rollout
             .into_iter()
+            .chain(drains)
             .chain(summary::work(inputs.rows, inputs.volumes))
             .chain(
                 inputs
@@ -89,6 +92,18 @@ pub fn status(inputs: StatusInputs<'_>) -> Status {
             )
             .collect(),
     }
+}
+
+/// The claims of the volumes that are objects of the checks, or whose replicas or snapshots are.
+pub(super) fn claims(checks: &[Check], volumes: &[Volume]) -> BTreeMap<String, String> {
+    let objects = checks.iter().flat_map(|check| &check.objects);
+    let named: BTreeSet<_> = objects.filter_map(|object| volume_of(object)).collect();
+    let volumes = volumes
+        .iter()
+        .filter(|volume| named.contains(volume.name.as_str()));
+    volumes
+        .filter_map(|volume| Some((volume.name.clone(), volume.claim()?)))
+        .collect()
 }
 
 /// Merges and sorts the checks, and derives the overall health.

@@ -38,6 +38,7 @@ mod waits;
 mod webhooks;
 
 pub use disks::DiskOwners;
+pub use evacuation::drain;
 pub use fsck::{consistency_findings, sort_key};
 pub use health::status;
 pub use inputs::StatusInputs;

@@ -12,7 +12,7 @@ use stor_catalogue::{class, event, pool};
 use crate::observed::Observations;
 use crate::placement::provision_limit;
 
-/// Builds the API object for a node.
+/// Builds the API object for a node, without the progress of its drain.
 pub fn node(row: &node::Node, observed: &Observations) -> Node {
     let state = if observed.online(&row.name) {
         NodeState::Online
@@ -38,6 +38,7 @@ pub fn node(row: &node::Node, observed: &Observations) -> Node {
             EvacuationMode::Drain => NodeLeaving::Drain,
             EvacuationMode::Lost => NodeLeaving::Lost,
         }),
+        drain: None,
         cordoned: row.cordoned,
         properties: row.properties.clone(),
         tenant: row.tenant.clone(),
@@ -71,6 +72,8 @@ pub fn pool(row: &pool::Pool, observed: &Observations) -> Pool {
             format!("node {} is not connected", row.spec.node),
         ),
         None => (PoolState::Pending, String::new()),
+        // Commands go by the catalogue, which learns of the report a moment later.
+        Some(report) if report.error.is_empty() && !row.ready => (PoolState::Pending, String::new()),
         Some(report) if report.error.is_empty() => (PoolState::Ready, String::new()),
         Some(report) => (PoolState::Failed, report.error.clone()),
     };

@@ -22,6 +22,7 @@ pub fn tenant_status(cluster_id: String, rows: &[Volume], total: u64, observed: 
     checks.extend(rows.iter().filter_map(mirrors::incomplete_restore));
     let (health, checks) = health::rank(checks);
     Status {
+        claims: health::claims(&checks, &volumes),
         cluster_name: None,
         cluster_id,
         version: env!("CARGO_PKG_VERSION").into(),

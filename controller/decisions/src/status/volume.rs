@@ -1,5 +1,6 @@
 //! Status of volumes, their replicas and their attachments.
 
+use stor_api::kubernetes::claim;
 use stor_api::objects::{
     Attachment, AttachmentRole, AttachmentState, Counters, PlacementRules, Replica, ReplicaState, Scrub,
     ScrubState, Volume, VolumeState,
@@ -89,6 +90,11 @@ pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
         schedules: Vec::new(),
         standby: row.standby,
         restore_incomplete: !row.standby && row.restore.is_some(),
+        restore_snapshot: row
+            .restore
+            .as_ref()
+            .filter(|_| !row.standby)
+            .and_then(|restore| Some(restore.previous.as_ref()?.1.clone())),
         fill: super::fill::status(row, observed),
         view_ends: row.view_ends.as_ref().map(ToString::to_string),
         effective_limits: row.ceiling.is_limited().then(|| row.effective_limits().into()),
@@ -224,6 +230,7 @@ fn replica(row: &volume::Volume, id: ReplicaId, observed: &Observations) -> Opti
     let copy_progress = syncing.or(creating.map(|report| (report.done_bytes, report.total_bytes)));
     Some(Replica {
         volume: row.name.clone(),
+        claim: claim(&row.properties),
         id: id.0,
         node: member.node.clone(),
         pool: location.pool.clone(),
@@ -456,6 +463,7 @@ fn attachment(
     let (state, reason) = attachment_state(row, node, stored, engine, observed);
     Attachment {
         volume: row.name.clone(),
+        claim: claim(&row.properties),
         node: node.to_owned(),
         transport: stored.transport.clone(),
         read_only: stored.read_only,

@@ -66,6 +66,9 @@ pub enum AttachmentState {
 pub struct Attachment {
     /// Volume name.
     pub volume: String,
+    /// The Kubernetes claim of the volume, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// Node name.
     pub node: String,
     /// Transport that exposes the volume on the node.

@@ -72,6 +72,9 @@ pub struct Backup {
     pub snapshot_id: String,
     /// ID of the cluster that made the backup.
     pub cluster_id: String,
+    /// The name of that cluster, if it is known. Tenants do not get it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_name: Option<String>,
     /// Size of the volume in bytes.
     pub size_bytes: u64,
     /// Bytes of the volume that hold data.
@@ -191,6 +194,9 @@ pub struct BackupJob {
     pub remote: String,
     /// The volume name of the backup.
     pub volume: String,
+    /// The Kubernetes claim of that volume, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// Backup name. A job that prunes lists several, separated by commas.
     pub name: String,
     /// For a restore: name of the volume that receives the data.
@@ -238,6 +244,17 @@ pub struct BackupJob {
 }
 
 impl BackupJob {
+    /// The `reason` of a job that was cancelled.
+    pub const CANCELLED: &str = "the job was cancelled";
+
+    /// The state as people read it.
+    pub fn state_name(&self) -> &'static str {
+        match self.state {
+            BackupJobState::Failed if self.reason.as_deref() == Some(Self::CANCELLED) => "cancelled",
+            state => super::word(&state),
+        }
+    }
+
     /// What the job reads or writes, as in `db1@monday`.
     pub fn source(&self) -> String {
         match self.kind {

@@ -8,6 +8,9 @@ use utoipa::ToSchema;
 pub struct Engine {
     /// Volume name.
     pub volume: String,
+    /// The Kubernetes claim of the volume, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// The node on which the volume is attached.
     pub node: String,
     /// Software version. Absent if the node does not report it.

@@ -38,6 +38,9 @@ pub struct IoSample {
 pub struct NamedIo {
     /// Name of the volume or node.
     pub name: String,
+    /// The Kubernetes claim of a volume, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// Its current rates.
     pub rates: IoRates,
 }

@@ -73,6 +73,18 @@ pub struct NodeChange {
     pub address: Option<String>,
 }
 
+/// The progress of a drain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum DrainState {
+    /// Replicas or snapshots are being moved.
+    Moving,
+    /// Something cannot be moved. The status has the reason.
+    Blocked,
+    /// The node holds no data.
+    Finished,
+}
+
 /// A machine that runs a satellite.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Node {
@@ -90,6 +102,9 @@ pub struct Node {
     /// Present while the node is being evacuated.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub leaving: Option<NodeLeaving>,
+    /// How far its drain is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain: Option<DrainState>,
     /// No new replica is placed on the node.
     #[serde(default)]
     pub cordoned: bool,
@@ -122,6 +137,17 @@ impl Node {
             NodeState::Offline => "offline",
             NodeState::New => "new",
         }
+    }
+
+    /// The words that people read after the state.
+    pub fn conditions(&self) -> impl Iterator<Item = &'static str> {
+        let leaving = self.leaving.map(|leaving| match (leaving, self.drain) {
+            (NodeLeaving::Lost, _) => "lost",
+            (NodeLeaving::Drain, Some(DrainState::Finished)) => "drained",
+            (NodeLeaving::Drain, Some(DrainState::Blocked)) => "drain-blocked",
+            (NodeLeaving::Drain, Some(DrainState::Moving) | None) => "draining",
+        });
+        self.cordoned.then_some("cordoned").into_iter().chain(leaving)
     }
 }
 

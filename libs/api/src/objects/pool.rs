@@ -237,3 +237,10 @@ pub struct Class {
     /// Catalogue revision of its last change.
     pub revision: u64,
 }
+
+impl Pool {
+    /// Whether this is what a tenant gets: without the location, the provisioned size, the replica count and the errors.
+    pub fn is_redacted(&self) -> bool {
+        self.dir.is_empty()
+    }
+}

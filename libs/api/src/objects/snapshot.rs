@@ -190,6 +190,9 @@ pub struct SnapshotCopy {
 pub struct Snapshot {
     /// Volume name.
     pub volume: String,
+    /// The Kubernetes claim of the volume, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// Snapshot name.
     pub name: String,
     /// Unique ID of the snapshot.
@@ -238,5 +241,12 @@ impl SnapshotFreeze {
             Self::Frozen => "file system frozen",
             Self::Skipped => "not frozen: no writable file system was mounted",
         }
+    }
+}
+
+impl Snapshot {
+    /// Sums a size over the snapshot replicas that have reported it, if any has.
+    pub fn sum(&self, size: impl Fn(&SnapshotCopy) -> Option<u64>) -> Option<u64> {
+        self.copies.iter().filter_map(size).reduce(u64::saturating_add)
     }
 }

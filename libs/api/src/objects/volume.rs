@@ -122,6 +122,9 @@ pub enum ReplicaState {
 pub struct Replica {
     /// Volume name.
     pub volume: String,
+    /// The Kubernetes claim of the volume, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// Replica ID within the volume. IDs are never reused.
     pub id: u32,
     /// Node name.
@@ -395,6 +398,9 @@ pub struct Volume {
     /// Whether a restore in place has begun and not succeeded. The volume cannot be attached meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restore_incomplete: bool,
+    /// The snapshot with the content from before that restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_snapshot: Option<String>,
     /// Present while replicas lack data of the backup or the NBD export that the volume was made from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fill: Option<super::Fill>,
@@ -436,12 +442,37 @@ impl Volume {
             ));
         }
         self.restore_incomplete.then(|| {
+            let back = self.restore_snapshot.as_ref().map_or_default(|snapshot| {
+                format!(
+                    ", or return to the previous content with `storctl snapshot rollback {name}@{snapshot}`"
+                )
+            });
             (
                 format!("the restore into volume {name} is incomplete"),
-                "wait for the restore, repeat it, or roll back to the snapshot before-restore-TIME"
-                    .to_owned(),
+                format!("wait for the restore, or repeat it if it has failed{back}"),
             )
         })
+    }
+
+    /// Whether it was deleted, and has given up its name. One that is kept only for its snapshots has not.
+    pub fn is_in_trash(&self) -> bool {
+        self.deleted
+            .as_ref()
+            .is_some_and(|deleted| deleted.name != self.name)
+    }
+
+    /// The state as people read it. Replicas that are in sync do not make a volume usable.
+    pub fn state_name(&self) -> &'static str {
+        match self.state {
+            _ if self.is_in_trash() => "in-trash",
+            VolumeState::Healthy | VolumeState::Degraded if self.restore_incomplete => "restore-incomplete",
+            state => super::word(&state),
+        }
+    }
+
+    /// The space of its present data, on all replicas together.
+    pub fn allocated_bytes(&self) -> u64 {
+        self.replicas.iter().map(|one| one.allocated_bytes).sum()
     }
 }
 

@@ -192,7 +192,7 @@ impl Apply<'_> {
         {
             return self.give_up_damage(&volume, fill.clone()).await;
         }
-        self.conclude(&job, &JobResult::failed("the job was cancelled"))
+        self.conclude(&job, &JobResult::failed(stor_api::objects::BackupJob::CANCELLED))
             .await?;
         self.discard_upload(&job).await?;
         Ok(Outcome::Changed)

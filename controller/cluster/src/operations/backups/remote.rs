@@ -144,7 +144,8 @@ pub fn change<'a>(
             })
         };
         if options.dry_run {
-            let draft = Draft::new(action(spec), vec![format!("change remote {name}")])
+            let steps = steps(&old, &spec);
+            let draft = Draft::new(action(spec), steps)
                 .with_notes(Vec::from_iter(is_rewrapped.then(|| OTHER_CLUSTERS.to_owned())));
             return Ok((draft.preview(ctx, &mut view).await?, None));
         }
@@ -169,6 +170,24 @@ pub fn change<'a>(
         let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
         Ok((Done::Applied(ctx.propose(action(spec)).await??), warning))
     })
+}
+
+/// The steps of a change, without its secrets.
+fn steps(old: &Remote, new: &StoredRemoteSpec) -> Vec<String> {
+    let (object, spec) = (format!("remote {}", new.name), new.clone());
+    let changed = Remote { spec, ..old.clone() };
+    let [from, to] = [old, &changed].map(|row| stor_decisions::status::backup::remote(row, None));
+    let mut steps = crate::operations::differences(&object, &from, &to);
+    let (old, new) = (&old.spec.settings, &new.settings);
+    let secrets = [
+        ("credentials", old.credentials != new.credentials),
+        ("passphrase", old.passphrase != new.passphrase),
+        ("CA certificates", old.ca_certificates != new.ca_certificates),
+        ("proxy's login", old.proxy != new.proxy && from.proxy == to.proxy),
+    ];
+    let replaced = secrets.into_iter().filter(|(_, differs)| *differs);
+    steps.extend(replaced.map(|(secret, _)| format!("replace the {secret} of {object}")));
+    steps
 }
 
 /// Checks that a new endpoint has the repository of the old one. Returns a warning if that cannot be known.

@@ -83,6 +83,7 @@ fn created_by(action: &Action) -> Vec<Object> {
         Action::RestoreSnapshot(args) => (Kind::Volume, &args.new.name),
         Action::RestoreBackup(job) => (Kind::Volume, &job.subject.new.name),
         Action::ImportExport(job) => (Kind::Volume, &job.subject.new.name),
+        Action::CreateMirror(args) => (Kind::Mirror, &args.new.name),
         Action::CreateClass(spec) => (Kind::Class, &spec.name),
         Action::CreateSchedule(args) => (Kind::Schedule, &args.name),
         Action::CreateRemote(spec) => (Kind::Remote, &spec.name),

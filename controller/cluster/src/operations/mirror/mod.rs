@@ -188,6 +188,7 @@ async fn create_from(ctx: &Context, spec: &MirrorSpec, record: &Record, options:
     }
     // A standby has the ID of its primary, so the cluster cannot have two copies.
     let copy = volume::volume(ctx.read_view().await?.rows(), VolumeId(source.volume_id)).await?;
+    let exists = copy.as_ref().is_some_and(|one| one.expendable.is_none());
     if let Some(item) = copy.as_ref().and_then(|one| one.expendable) {
         if options.dry_run {
             let step = format!(
@@ -229,5 +230,15 @@ async fn create_from(ctx: &Context, spec: &MirrorSpec, record: &Record, options:
     let settings = Configuration::of(source).and_then(|one| one.settings);
     let checksums = settings.map(|one| one.checksums).filter(|_| spec.class.is_none());
     let wanted = restore::volume_for(ctx, (&spec.remote, record), (&volume, checksums), action).await?;
-    volume_create::place(ctx, &[wanted], options).await
+    let mut done = volume_create::place(ctx, &[wanted], options).await?;
+    // For a mirror that exists, the command does nothing else.
+    if let (Done::Planned(plan), true, Some(seconds)) = (&mut done, exists, spec.max_age_seconds)
+        && !plan.steps.is_empty()
+    {
+        let (name, age) = (&spec.name, stor_input::duration::exact(seconds));
+        *plan = super::plan(vec![format!(
+            "set the age limit of the existing mirror {name} to {age}"
+        )]);
+    }
+    Ok(done)
 }

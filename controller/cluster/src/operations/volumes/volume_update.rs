@@ -13,6 +13,7 @@ use stor_decisions::{drbd_device, placement};
 use stor_input::duration;
 
 use crate::cluster::{Context, DesiredChanges, ReadView};
+use crate::operations::differences;
 use crate::operations::lookup::require_volume;
 use crate::operations::placing::inventory;
 use crate::operations::volumes::volume_create::min_in_sync;
@@ -131,9 +132,10 @@ fn set_limits(volume: &Volume, expect: Option<u64>, limits: Limits) -> (Action, 
         expect,
         limits: limits.into(),
     });
+    let object = format!("the rate limits of volume {}", volume.name);
     (
         action,
-        vec![format!("change the rate limits of volume {}", volume.name)],
+        differences(&object, &Limits::from(volume.limits), &limits),
     )
 }
 
@@ -166,10 +168,12 @@ fn set_properties(
         expect,
         properties: properties.clone(),
     });
-    Ok((
-        action,
-        vec![format!("change the properties of volume {}", volume.name)],
-    ))
+    let (object, mut new) = (
+        format!("the properties of volume {}", volume.name),
+        volume.properties.clone(),
+    );
+    new.extend(properties.clone());
+    Ok((action, differences(&object, &volume.properties, &new)))
 }
 
 /// Rejects the values that nodes would ignore. An empty value removes a property.

@@ -15,7 +15,7 @@ use stor_cluster::operations::usage;
 
 use crate::extract::{Body, Change, List, Mutation, Named, Params};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, page};
+use crate::response::{HandlerResult, change, change_settings, created, no_content, object, page};
 
 /// Maximum number of pools that can be assigned to one tenant.
 const MAX_POOLS: usize = 256;
@@ -115,6 +115,7 @@ pub(super) async fn set(
     let mut view = ctx.read_view().await?;
     let current = require_tenant(&mut view, &name).await?;
     drop(view);
+    let old = current.clone();
     // Zero removes a limit.
     let limit = |update: Option<u64>, current: Option<u64>| match update {
         None => current,
@@ -134,17 +135,13 @@ pub(super) async fn set(
     };
     // Omitted fields keep the values that were just read, so the change requires that revision.
     let expect = expect.or(Some(current.revision));
-    let step = format!("change the quotas and pools of tenant {name}");
-    change(
-        &ctx,
-        options,
-        Action::ChangeTenant(ChangeTenant {
-            spec: tenant_spec,
-            expect,
-        }),
-        step,
-    )
-    .await?;
+    let spec = tenant_spec.clone();
+    let [old, new] = [old.clone(), tenant::Tenant { spec, ..old }].map(to_api);
+    let action = Action::ChangeTenant(ChangeTenant {
+        spec: tenant_spec,
+        expect,
+    });
+    change_settings(&ctx, options, action, (&format!("tenant {name}"), &old, &new)).await?;
     show(&ctx, &name, StatusCode::OK).await
 }
 
@@ -157,8 +154,12 @@ pub(super) async fn set_ceiling(
         expect,
         ceiling: ceiling.into(),
     });
-    let step = format!("change the I/O ceiling of tenant {name}");
-    change(&ctx, options, action, step).await?;
+    let old = require_tenant(&mut ctx.read_view().await?, &name)
+        .await?
+        .ceiling
+        .into();
+    let object = format!("the I/O ceiling of tenant {name}");
+    change_settings(&ctx, options, action, (&object, &old, &ceiling)).await?;
     show(&ctx, &name, StatusCode::OK).await
 }
 

@@ -25,7 +25,7 @@ pub(super) async fn list(List(ctx, list): List, PathParams(remote): PathParams<S
     let items = listing.entries.into_iter();
     let items = items.map(|entry| status::backup::deleted_backup(&remote, entry, &deleted));
     Ok(Json(Page {
-        items: items.collect(),
+        items: super::volume_backups::with_cluster_names(&ctx, items.collect()).await?,
         next: listing.next,
     })
     .into_response())

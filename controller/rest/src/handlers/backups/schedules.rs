@@ -12,7 +12,7 @@ use stor_catalogue::schedule::{
 use stor_catalogue::{Action, volume};
 use stor_cluster::cluster::{Context, ReadView};
 use stor_cluster::operations::backups::schedule::summary;
-use stor_cluster::operations::{Draft, submit};
+use stor_cluster::operations::{Draft, differences, submit};
 use stor_decisions::schedule::requested_run;
 use uuid::Uuid;
 
@@ -110,7 +110,7 @@ pub(super) async fn set(
         request.keep_monthly,
     ];
     let confirms = row.is_unconfirmed && rules.iter().any(Option::is_some);
-    let (spec, next_run) = schedule_spec::of_change(row.spec, request)?;
+    let (spec, next_run) = schedule_spec::of_change(row.spec.clone(), request)?;
     let volumes = volumes(&mut ctx.read_view().await?, &name, &spec.target)
         .await?
         .len();
@@ -119,7 +119,10 @@ pub(super) async fn set(
     } else {
         format!("next run: {next_run}")
     };
-    let step = format!("change schedule {name} ({next}, matching volumes: {volumes})");
+    let mut steps = differences(&format!("schedule {name}"), &row.spec, &spec);
+    steps.push(format!(
+        "change schedule {name} ({next}, matching volumes: {volumes})"
+    ));
     let action = Action::ChangeSchedule(ChangeSchedule {
         name: name.clone(),
         spec,
@@ -128,7 +131,7 @@ pub(super) async fn set(
     });
     let mut actions = vec![action];
     actions.extend(confirms.then(|| Action::ConfirmRetention { name: name.clone() }));
-    applied(submit(&ctx, options, Draft::of_several(actions, vec![step])).await?)?;
+    applied(submit(&ctx, options, Draft::of_several(actions, steps)).await?)?;
     show_schedule(&ctx, &name, StatusCode::OK).await
 }
 

@@ -7,10 +7,12 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde::Deserialize;
 use stor_api::objects::{
-    BackupJob, BackupPin, BackupSpec, CATALOGUE_VOLUME, NbdImport, Page, RestoreInto, RestoreSpec, ViewSpec,
+    Backup, BackupJob, BackupPin, BackupSpec, CATALOGUE_VOLUME, NbdImport, Page, RestoreInto, RestoreSpec,
+    ViewSpec,
 };
 use stor_backup::Query;
 use stor_catalogue::api_token::Role;
+use stor_catalogue::cluster_name::Clusters;
 use stor_catalogue::outcome::Kind;
 use stor_catalogue::{Action, Outcome, backup as rows};
 use stor_cluster::cluster::Context;
@@ -150,7 +152,7 @@ pub(super) async fn list(List(ctx, list): List, PathParams(remote): PathParams<S
         .into_iter()
         .map(|entry| status::backup::backup(&remote, entry, &damaged));
     Ok(Json(Page {
-        items: items.collect(),
+        items: with_cluster_names(&ctx, items.collect()).await?,
         next: listing.next,
     })
     .into_response())
@@ -177,7 +179,20 @@ pub(super) async fn get(
 pub(in crate::handlers) async fn show(ctx: &Context, address: Address<'_>) -> HandlerResult {
     let entry = backup::find(ctx, address).await?;
     let damaged = rows::damaged(ctx.read_view().await?.rows(), Some(address.remote)).await?;
-    Ok(Json(status::backup::backup(address.remote, entry, &damaged)).into_response())
+    let backup = status::backup::backup(address.remote, entry, &damaged);
+    Ok(Json(with_cluster_names(ctx, vec![backup]).await?.pop()).into_response())
+}
+
+pub(super) async fn with_cluster_names(
+    ctx: &Context,
+    mut backups: Vec<Backup>,
+) -> Result<Vec<Backup>, Failure> {
+    let clusters = Clusters::load(ctx.read_view().await?.rows()).await?;
+    for backup in backups.iter_mut().filter(|_| ctx.tenant().is_none()) {
+        let name = backup.cluster_id.parse().ok().and_then(|id| clusters.name(id));
+        backup.cluster_name = name.map(|name| name.text.clone());
+    }
+    Ok(backups)
 }
 
 pub(super) async fn delete(Extension(caller): Extension<Authorized>, request: OnBackup) -> HandlerResult {

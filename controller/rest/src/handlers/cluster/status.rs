@@ -13,8 +13,7 @@ use crate::response::{HandlerResult, paginate};
 
 pub(super) async fn status(Plain(ctx): Plain) -> HandlerResult {
     let mut triage = ctx.cluster().triage(ctx.read_view().await?).await?;
-    let name = cluster_name::own(triage.view.rows()).await?;
-    let mut status = if let Some(tenant) = ctx.tenant() {
+    let status = if let Some(tenant) = ctx.tenant() {
         let view = &mut triage.view;
         let id = cluster::cluster_id(view.rows())
             .await?
@@ -23,11 +22,12 @@ pub(super) async fn status(Plain(ctx): Plain) -> HandlerResult {
         let total = require_tenant(view, tenant).await?.volumes;
         let mut rows = volume::volumes(view.rows(), &triage.notable).await?;
         rows.retain(|row| view.may_see(row.spec.tenant.as_ref()));
-        status::tenant_status(id, &rows, total, &view.observations)
+        let mut status = status::tenant_status(id, &rows, total, &view.observations);
+        status.cluster_name = cluster_name::own(view.rows()).await?;
+        status
     } else {
         summarize(ctx.cluster(), &mut triage).await?.0
     };
-    status.cluster_name = name;
     Ok(Json(status).into_response())
 }
 

@@ -4,8 +4,9 @@ use axum::Json;
 use axum::response::IntoResponse;
 use serde_json::json;
 use stor_api::objects::{Webhook, WebhookSpec};
+use stor_catalogue::cluster_name::Clusters;
 use stor_catalogue::outcome::Kind;
-use stor_catalogue::{Action, cluster, webhook};
+use stor_catalogue::{Action, webhook};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::webhook::{deliver, message, validate};
 
@@ -21,7 +22,13 @@ fn to_api(ctx: &Context, row: webhook::Webhook) -> Webhook {
         row.revision,
     );
     item.format = row.spec.format;
-    item.last_delivery = ctx.cluster().webhook_deliveries().get(&item.name).cloned();
+    // A new leader knows only of the failures that are stored.
+    item.last_delivery = ctx
+        .cluster()
+        .webhook_deliveries()
+        .get(&item.name)
+        .cloned()
+        .or(row.outbox.failure);
     item
 }
 
@@ -52,12 +59,10 @@ pub(super) async fn send_test(Change(ctx, name, options, _): Change) -> HandlerR
     if options.dry_run {
         return Ok(plan(vec![step]));
     }
-    let id = cluster::cluster_id(ctx.read_view().await?.rows())
-        .await?
-        .unwrap_or_default()
-        .to_string();
+    let clusters = Clusters::load(ctx.read_view().await?.rows()).await?;
+    let id = clusters.own;
     ctx.audit(&step).await?;
-    let text = format!("Stor cluster {id}: test of webhook {name}");
+    let text = format!("Stor cluster {}: test of webhook {name}", clusters.label(id));
     let message = message(row.spec.format, "test", &[text], &json!({ "cluster_id": id }));
     let delivery = deliver(ctx.cluster(), &row.spec, &message).await;
     if !delivery.delivered {

@@ -10,6 +10,7 @@ use stor_catalogue::Action;
 use stor_catalogue::node::{self, ChangeNode, DeleteNode, StoredNodeSpec};
 use stor_catalogue::outcome::Kind;
 use stor_cluster::cluster::Context;
+use stor_cluster::reconcile::status as summary;
 use stor_decisions::status;
 
 use crate::auth::authorize::Authorized;
@@ -29,10 +30,7 @@ pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
         return Ok(paginate(nodes, &list, |node: &Node| node.name.clone()));
     }
     let rows = node::nodes_page(view.rows(), &list.after, list.limit() + 1).await?;
-    let nodes = rows
-        .iter()
-        .map(|row| status::node(row, &view.observations))
-        .collect();
+    let nodes = summary::nodes(ctx.cluster(), &mut view, &rows).await?;
     Ok(page(nodes, &list, |node: &Node| node.name.clone()))
 }
 
@@ -46,11 +44,8 @@ pub(in crate::handlers) async fn show_node(ctx: &Context, name: &str, status: St
         .await?
         .filter(|row| view.may_see(row.tenant.as_ref()))
         .ok_or_else(|| Failure::not_found(Kind::Node, name))?;
-    Ok(object(
-        status,
-        row.revision,
-        &status::node(&row, &view.observations),
-    ))
+    let nodes = summary::nodes(ctx.cluster(), &mut view, std::slice::from_ref(&row)).await?;
+    Ok(object(status, row.revision, &nodes.first()))
 }
 
 pub(super) async fn create(

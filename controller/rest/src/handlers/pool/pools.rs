@@ -16,7 +16,7 @@ use crate::extract::{Body, Change, List, Mutation, Named};
 use crate::handlers::access::tenants::require_tenant;
 use crate::handlers::pool::pool_backing;
 use crate::problem::Failure;
-use crate::response::{HandlerResult, change, created, no_content, object, paginate};
+use crate::response::{HandlerResult, change, change_settings, created, no_content, object, paginate};
 
 /// Default over-provisioning limit, in thousandths: a pool may provision 20 times its capacity.
 const DEFAULT_OVERPROVISION_MILLI: u64 = 20_000;
@@ -161,6 +161,15 @@ pub(super) async fn set(
     if let Some(tags) = &update.tags {
         name::check_tags(tags).map_err(Failure::invalid)?;
     }
+    let mut view = ctx.read_view().await?;
+    let row = pool::pool(view.rows(), &name, &node).await?;
+    let old = row.map(|row| status::pool(&row, &view.observations));
+    drop(view);
+    let new = old.clone().map(|old| Pool {
+        tags: update.tags.clone().map_or(old.tags, sorted),
+        overprovision: update.overprovision.unwrap_or(old.overprovision),
+        ..old
+    });
     let action = Action::ChangePool(ChangePool {
         name: name.clone(),
         node: node.clone(),
@@ -168,11 +177,11 @@ pub(super) async fn set(
         tags: update.tags.map(sorted),
         overprovision_milli: update.overprovision.map(thousandths).transpose()?,
     });
-    change(
+    change_settings(
         &ctx,
         options,
         action,
-        format!("change pool {name} on node {node}"),
+        (&format!("pool {name} on node {node}"), &old, &new),
     )
     .await?;
     show_pool(&ctx, &name, &node, StatusCode::OK).await

@@ -17,7 +17,7 @@ use stor_input::duration::MAX_KEEP_DELETED;
 
 use crate::extract::{Body, Change, List, Mutation, Named};
 use crate::problem::Failure;
-use crate::response::{HandlerResult, applied, change, created, no_content, object, page};
+use crate::response::{HandlerResult, applied, change, change_settings, created, no_content, object, page};
 
 pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
     let mut view = ctx.read_view().await?;
@@ -144,8 +144,10 @@ pub(super) async fn set_ceiling(
         expect,
         ceiling: ceiling.into(),
     });
-    let step = format!("change the I/O ceiling of class {name}");
-    change(&ctx, options, action, step).await?;
+    let row = class::class(ctx.read_view().await?.rows(), &name).await?;
+    let old = row.map_or_default(|row| row.ceiling.into());
+    let object = format!("the I/O ceiling of class {name}");
+    change_settings(&ctx, options, action, (&object, &old, &ceiling)).await?;
     show_class(&ctx, &name, StatusCode::OK).await
 }
 

@@ -65,7 +65,22 @@ pub(super) async fn set(
     Body(request): Body<TargetChange>,
 ) -> HandlerResult {
     let action = target::draft_change(&ctx, &name, &request, expect).await?;
-    let step = format!("change target {name}");
+    let lists = [
+        ("admit", &request.allow),
+        ("refuse", &request.disallow),
+        ("renew the secret of", &request.rotate),
+    ];
+    let initiators = lists
+        .iter()
+        .flat_map(|(verb, all)| all.iter().map(move |one| format!("{verb} initiator {one}")));
+    let nodes = request.nodes.as_ref().map(|nodes| match &nodes[..] {
+        [] => "use any storage node as the gateway".to_owned(),
+        nodes => format!("use only {} as the gateway", nodes.join(", ")),
+    });
+    let step = format!(
+        "change target {name}: {}",
+        Vec::from_iter(initiators.chain(nodes)).join("; ")
+    );
     change(&ctx, options, action, step).await?;
     show(&ctx, &name, StatusCode::OK).await
 }
