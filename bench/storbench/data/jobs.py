@@ -43,6 +43,7 @@ MODES = {
     "tls": Mode("TLS", all_builds=True),
     "unpolled": Mode("no polling", cluster.NO_POLLING),
     "three": Mode("three replicas", all_builds=True),
+    "tenant": Mode("tenant", all_builds=True),
     "unchecked": Mode("no checksums"),
     # The smallest cache has the checksums of 1 GiB.
     "cold": Mode("cold cache", {"STOR_CHECKSUM_CACHE": "1Mi"}),
@@ -105,7 +106,11 @@ def label(build: Build, mode: str) -> str:
 def attach(stack: ExitStack, stor: cluster.Cluster, mode: str, access: str, size: int) -> fio.Target:
     volume, name = f"{mode}-{access}", label(stor.build, mode)
     replicas = 3 if mode == "three" else 2
-    stor.create(volume, size, replicas, encrypted=mode == "encrypted", checksums=mode != "unchecked")
+    if mode == "tenant":
+        stor.ctl("tenant", "create", access)
+        stor.ctl("volume", "create", volume, str(size), "--replicas", str(replicas), "--tenant", access)
+    else:
+        stor.create(volume, size, replicas, encrypted=mode == "encrypted", checksums=mode != "unchecked")
     return (
         stor.attach(volume, label=name)
         if access == "socket"
