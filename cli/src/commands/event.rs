@@ -1,6 +1,7 @@
 //! The `storctl event` commands.
 
 use clap::Subcommand;
+use stor_api::kubernetes::label;
 use stor_api::objects::Event;
 use stor_input::text::printable;
 
@@ -82,7 +83,7 @@ fn line(event: &Event, format: Format) -> Result<String, Failure> {
                 "{time}  {}  {:<22}  {:<16}  {}\n",
                 paint(tone, &format!("{word:<7}")),
                 event.kind,
-                printable(&event.object),
+                printable(&label(&event.object, event.claim.as_deref())),
                 printable(&event.message)
             ))
         }
@@ -94,7 +95,7 @@ fn table(events: &[Event]) -> Table {
         "TIME" left => short_time(&event.time),
         "SEVERITY" left => Cell::state(&event.severity),
         "KIND" left => event.kind.clone(),
-        "OBJECT" left => event.object.clone(),
+        "OBJECT" left => label(&event.object, event.claim.as_deref()),
         "MESSAGE" left => event.message.clone(),
     }
 }
@@ -112,6 +113,7 @@ mod tests {
             severity,
             kind: "replica-removed".into(),
             object: "volume/db1".into(),
+            claim: None,
             message: "replica 2 on s2 left the in-sync set: unreachable".into(),
         }
     }

@@ -120,7 +120,10 @@ fn restore_in_place_names_the_snapshot_of_the_previous_content() {
 #[test]
 fn lists_show_protection_and_the_origin_of_backups() {
     let mut saved = volume(VolumeState::Healthy);
-    let broken = with(&saved, &json!({"restore_incomplete": true}));
+    let broken = with(
+        &saved,
+        &json!({"restore_incomplete": true, "restore_snapshot": "old"}),
+    );
     saved.last_backup = Some(LastBackup::new(
         "r".into(),
         "a".into(),
@@ -129,9 +132,12 @@ fn lists_show_protection_and_the_origin_of_backups() {
     saved.schedules = vec!["nightly".into()];
     let (list, _) = run("volume list", &[json!({"items": [saved, broken]})], 0);
     assert!(
-        list.contains("days ago  nightly") && list.contains("restore-incomplete  none"),
+        list.contains("days ago  nightly") && list.contains("restore-incomplete  1 of 1"),
         "{list}"
     );
+    assert_eq!(list.matches("healthy").count(), 1, "{list}");
+    let (text, _) = run("volume describe db1", &[broken], 0);
+    assert!(text.contains("snapshot rollback db1@old`"), "{text}");
     for (clusters, is_shown) in [(["a", "a", ""], false), (["", "a", "b"], true)] {
         let items = clusters.map(|id| with(Backup::default(), &json!({"cluster_id": id})));
         let (list, _) = run("backup list --remote r", &[json!({"items": items})], 0);

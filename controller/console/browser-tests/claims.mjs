@@ -22,6 +22,9 @@ function claimsLeadInStorctl() {
   for (const list of ["volume list", "snapshot list", "replica list", "backup list", "backup jobs"]) {
     assert.match(shell(`storctl ${list}`), new RegExp(`^CLAIM.*^${CLAIMS[0]} `, "ms"), list);
   }
+  for (const command of ["event list", `volume delete ${NAMES[1]} --snapshots --dry-run`]) {
+    assert.ok(shell(`storctl ${command}`).includes(`${CLAIMS[1]} (`), command);
+  }
   assert.match(shell("storctl volume list --no-headers"), /^kc1.pvc/);
   assert.match(shell(`storctl volume attach ${NAMES[0]} --node k1 --transport socket`), new RegExp(`^volume ${CLAIMS[0]} \\(kc1`));
 }

@@ -81,6 +81,11 @@ async function mirror(page) {
   shell("storctl volume delete shop --snapshots --yes");
   await act(page, "Create mirror", { Name: "shop", Remote: "nas", Source: "shop", Warn: "1h" });
   await sees(page, "h1", "shop standby");
+  const again = "/ui/actions/mirror-create?name=shop&remote=nas&source=shop&max_age_seconds=";
+  for (const [age, preview] of [["2h", "set the age limit of the existing mirror shop to 2h"], ["1h", "already exists"]]) {
+    await page.goto(again + age);
+    await sees(page, "#preview", preview);
+  }
   await page.goto("/ui/actions/mirror-force?names=shop");
   await sees(page, "#preview .steps", /shop.*(old|ago)/);
   await inspect(page, "standby-force");

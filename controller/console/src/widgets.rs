@@ -251,7 +251,7 @@ pub(crate) fn events(events: &[Event], empty: &str) -> Markup {
         [
             time(&event.time),
             badge(&event.severity),
-            object(&event.object, None),
+            object(&event.object, event.claim.as_deref()),
             sentence(&event.message),
         ]
     });

@@ -17,7 +17,7 @@ pub(crate) const FILESYSTEM: &str = "FileSystem/Type";
 pub(crate) const POOL: &str = "StorPoolName";
 /// With the value `false`, the node is cordoned.
 pub(crate) const AUTOPLACE_TARGET: &str = "AutoplaceTarget";
-/// The pool's over-provisioning limit.
+/// The pool's overprovisioning limit.
 pub(crate) const OVERSUBSCRIPTION: &str = "MaxOversubscriptionRatio";
 /// The pool's `VG/POOL` or directory.
 pub(crate) const BACKING: &str = "StorDriver/StorPoolName";

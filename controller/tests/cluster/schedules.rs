@@ -107,7 +107,12 @@ async fn change_is_validated_and_keeps_the_other_settings() {
         assert!(error.problem().unwrap().title.contains(expected), "{error:?}");
     }
     let zoned = change("yearly", json!({"time_zone": "asia/tokyo", "keep_weekly": 2}));
-    assert_eq!(client.send(zoned.clone().dry_run()).await.unwrap().steps.len(), 1);
+    let steps = client.send(zoned.clone().dry_run()).await.unwrap().steps;
+    assert_eq!(steps.len(), 3, "{steps:?}");
+    assert!(
+        steps.iter().any(|step| step.contains("to Asia/Tokyo")),
+        "{steps:?}"
+    );
     assert_eq!(
         client.schedule("yearly").await.unwrap().revision,
         created.revision

@@ -94,11 +94,14 @@ async fn test_message_is_signed_and_secrets_stay_hidden() {
         shown.push(format!("{error:?}"));
     }
     client.send(calls::test_webhook("chat").dry_run()).await.unwrap();
+    client.send(calls::rename_cluster("berlin")).await.unwrap();
     for status in [204, 307, 500] {
         receiver.status.store(status, Ordering::SeqCst);
         let delivery = client.send(calls::test_webhook("chat")).await.unwrap();
         assert_eq!(delivery.delivered, status == 204, "{delivery:?}");
-        assert_eq!(receiver.next().await.1["type"], "test");
+        let (_, message) = receiver.next().await;
+        assert_eq!(message["type"], "test");
+        assert_eq!(message["text"], "Stor cluster berlin: test of webhook chat");
         assert!(receiver.requests.is_empty(), "{status}");
         assert_eq!(client.webhooks().await.unwrap()[0].last_delivery, Some(delivery));
     }

@@ -206,6 +206,9 @@ pub struct Event {
     pub kind: String,
     /// The affected object, such as `volume/db1` or `node/s1`.
     pub object: String,
+    /// The Kubernetes claim of the volume that now has the name in `object`, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// Description of the event in one sentence.
     pub message: String,
 }

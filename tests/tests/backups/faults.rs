@@ -115,7 +115,8 @@ fn cancelled_restore_leaves_no_volume() -> anyhow::Result<()> {
         prepare(cluster, &target, 64)?;
         back_up(cluster, "db1@b")?;
         let job = start_restore(cluster, "db2")?;
-        cluster.run(cluster.client().send(calls::cancel_backup_job(&job.id)))?;
+        let cancelled = cluster.run(cluster.client().send(calls::cancel_backup_job(&job.id)))?;
+        assert_eq!(cancelled.state_name(), "cancelled");
         wait_until_gone(cluster, "db2")?;
         cluster.check_no_orphans()
     })
@@ -140,7 +141,8 @@ fn cancelled_backup_leaves_nothing_in_the_remote() -> anyhow::Result<()> {
             })
         };
         wait::until(wait::LONG, "the upload of a pack", || Ok(has_packs()))?;
-        cluster.run(cluster.client().send(calls::cancel_backup_job(&job.id)))?;
+        let cancelled = cluster.run(cluster.client().send(calls::cancel_backup_job(&job.id)))?;
+        assert_eq!(cancelled.state_name(), "cancelled");
         wait::until(wait::LONG, "only the repository file remains", || {
             Ok(files_below(&target.path()).is_ok_and(|files| files.len() == 1))
         })

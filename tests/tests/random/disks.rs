@@ -13,7 +13,7 @@ use super::verdicts::{Outcome, UNSETTLED};
 
 /// The smallest size of XFS is 300 MiB.
 pub(super) const DISK_BYTES: u64 = 400 << 20;
-/// With the highest over-provisioning, this holds ten volumes of 3 TiB.
+/// With the highest overprovisioning, this holds ten volumes of 3 TiB.
 pub(super) const LARGE_DISK_BYTES: u64 = 32 << 30;
 /// The pool that steps may add to a node.
 pub(super) const EXTRA_POOL: &str = "extra";

@@ -18,7 +18,7 @@ fn size_beyond_ext4_limit_is_rejected() -> anyhow::Result<()> {
         skip::skipped("size_beyond_ext4_limit_is_rejected", &missing);
         return Ok(());
     }
-    // Large enough that the over-provisioning limit allows 16 TiB.
+    // Large enough that the overprovisioning limit allows 16 TiB.
     let cluster = Cluster::start_prepared(Setup::ONE_CONTROLLER, |dir| {
         reflink::EXT4.mount_with_size(dir, 64 << 30)
     })?;

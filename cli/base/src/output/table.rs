@@ -440,11 +440,12 @@ mod tests {
         let mut table = Table::new(&titles.map(Column::left));
         let name = "kc1.pvc-00e58d19-145a-444a-ab28-6b4e221c1d8f";
         table.row([name, "1.0 GiB", "degraded", "s1 s2", "-", "shop/db"].map(Cell::from));
+        let table = table.led_by_claim();
         for (width, expected) in [
-            (None, "NAME SIZE STATE REPLICAS ATTACHED CLAIM"),
-            (Some(85), "NAME SIZE STATE REPLICAS CLAIM"),
-            (Some(80), "NAME SIZE STATE CLAIM"),
-            (Some(60), "NAME STATE"),
+            (None, "CLAIM NAME SIZE STATE REPLICAS ATTACHED"),
+            (Some(85), "CLAIM NAME SIZE STATE REPLICAS"),
+            (Some(80), "CLAIM NAME SIZE STATE"),
+            (Some(65), "CLAIM NAME STATE"),
         ] {
             let text = plain(&table.render(width));
             let header: Vec<_> = text.lines().next().unwrap().split_whitespace().collect();

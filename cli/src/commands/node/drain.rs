@@ -66,36 +66,40 @@ fn confirmation_prompt(name: &str, steps: &[String]) -> String {
 }
 
 async fn wait_until_evacuated(context: &Context, name: &str, mode: Evacuation) -> Result<(), Failure> {
-    let result = wait::until(context, &format!("evacuation of node {name}"), || async {
-        let filter = Filter::node(name);
-        let remaining = context.client.replicas(&filter).await?;
-        if !remaining.is_empty() {
-            return Ok(GoalState::Pending(describe_remaining_replicas(&remaining), None));
-        }
-        let targets = context.client.targets_matching(&filter).await?;
-        if let Some(target) = targets.first() {
-            return Ok(GoalState::Pending(
-                format!("target {} remaining: {}", target.name, target.state.word()),
-                None,
-            ));
-        }
-        // Snapshot replicas move after their volume replicas. They cannot be removed from a lost node, so do
-        // not wait for them in that case.
-        let copies = match mode {
-            Evacuation::Lost => Vec::new(),
-            Evacuation::Drain => snapshots_to_wait_for(context, name, &filter).await?,
-        };
-        if copies.is_empty() {
-            return Ok(GoalState::Done(()));
-        }
-        Ok(GoalState::Pending(describe_remaining_snapshots(&copies), None))
-    })
+    let result = wait::until(
+        context,
+        &format!("removal of the replicas from node {name}"),
+        || async {
+            let filter = Filter::node(name);
+            let remaining = context.client.replicas(&filter).await?;
+            if !remaining.is_empty() {
+                return Ok(GoalState::Pending(describe_remaining_replicas(&remaining), None));
+            }
+            let targets = context.client.targets_matching(&filter).await?;
+            if let Some(target) = targets.first() {
+                return Ok(GoalState::Pending(
+                    format!("target {} remaining: {}", target.name, target.state.word()),
+                    None,
+                ));
+            }
+            // Snapshot replicas move after their volume replicas. They cannot be removed from a lost node, so do
+            // not wait for them in that case.
+            let copies = match mode {
+                Evacuation::Lost => Vec::new(),
+                Evacuation::Drain => snapshots_to_wait_for(context, name, &filter).await?,
+            };
+            if copies.is_empty() {
+                return Ok(GoalState::Done(()));
+            }
+            Ok(GoalState::Pending(describe_remaining_snapshots(&copies), None))
+        },
+    )
     .await;
     match result {
         Err(failure) if failure.exit == Exit::TimedOut => {
             let remaining = context.client.send(mode.call(name).dry_run()).await?.steps;
             Err(failure.detail(remaining.join("\n")).help(
-                "the evacuation continues in the background; repeat the command with --dry-run to see the \
+                "it continues in the background; repeat the command with --dry-run to see the \
                  remaining and the blocked steps",
             ))
         }

@@ -134,9 +134,7 @@ impl IoHistory {
         let mut volumes = busiest(volumes, limit);
         let by_name: BTreeMap<_, _> = rows.iter().map(|row| (&row.name, row)).collect();
         for one in &mut volumes {
-            one.claim = by_name
-                .get(&one.name)
-                .and_then(|row| stor_api::kubernetes::claim(&row.properties));
+            one.claim = by_name.get(&one.name).and_then(|row| row.claim());
         }
         IoReport {
             total: totals.first().copied().unwrap_or_default().to_api(),

@@ -362,7 +362,7 @@ fn admit_pool(spec: &PlacementSpec, node: &Node, pool: &Pool) -> Result<(u64, u6
     let limit = provision_limit(capacity, pool.overprovision_milli);
     if pool.provisioned.saturating_add(spec.size) > limit {
         return Err(format!(
-            "{} are already provisioned and another {} would exceed the over-provisioning limit of {}",
+            "{} are already provisioned and another {} would exceed the overprovisioning limit of {}",
             bytes(pool.provisioned),
             bytes(spec.size),
             bytes(limit)

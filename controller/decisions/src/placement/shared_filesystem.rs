@@ -1,5 +1,5 @@
 //! Provisioning accounting for pools that share a file system, such as two pools of one node, or satellites
-//! on one machine. The over-provisioning limit of each pool applies to the bytes provisioned in all of them.
+//! on one machine. The overprovisioning limit of each pool applies to the bytes provisioned in all of them.
 //!
 //! The limit that a create command carries is checked against its own pool only. Volumes that are placed
 //! concurrently in two pools of one file system can therefore exceed the limit by their size.

@@ -129,7 +129,7 @@ fn every_rule_reports_its_own_reason() {
             n.pools[0].report = Report::Space { capacity: 0, free: 0 };
         }),
         (
-            "195.0 GiB are already provisioned and another 10.0 GiB would exceed the over-provisioning \
+            "195.0 GiB are already provisioned and another 10.0 GiB would exceed the overprovisioning \
              limit of 200.0 GiB",
             |n, _| n.pools[0].provisioned = 195 * GIB,
         ),

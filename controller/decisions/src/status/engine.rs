@@ -67,7 +67,7 @@ pub fn engines(row: &Volume, observed: &Observations) -> Vec<Engine> {
     let engine = |node: &str| {
         let mut engine = Engine {
             volume: row.name.clone(),
-            claim: stor_api::kubernetes::claim(&row.properties),
+            claim: row.claim(),
             node: node.to_owned(),
             ..Engine::default()
         };

@@ -148,7 +148,7 @@ fn stuck(node: &Node, facts: &StatusInputs<'_>) -> Option<Check> {
     Some(check(
         "NODE_NOT_EMPTIED",
         Severity::Warning,
-        format!("cannot evacuate node {name}: it still holds {listed}{more}"),
+        format!("node {name} still holds {listed}{more}"),
         format!("node/{name}"),
         &remedy,
     ))

@@ -201,6 +201,7 @@ pub fn event(row: &event::Event) -> Event {
         },
         kind: row.kind.clone(),
         object: row.object.clone(),
+        claim: None,
         message: row.message.clone(),
     }
 }

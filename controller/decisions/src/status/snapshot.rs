@@ -71,7 +71,7 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, observed: &Observa
         one.reason.clone()
     };
     Snapshot {
-        claim: volume.and_then(|volume| stor_api::kubernetes::claim(&volume.properties)),
+        claim: volume.and_then(Volume::claim),
         volume: volume.map_or(&one.volume_name, |volume| &volume.name).clone(),
         name: one.name.clone(),
         id: one.id.to_string(),

@@ -1,6 +1,5 @@
 //! Status of volumes, their replicas and their attachments.
 
-use stor_api::kubernetes::claim;
 use stor_api::objects::{
     Attachment, AttachmentRole, AttachmentState, Counters, PlacementRules, Replica, ReplicaState, Scrub,
     ScrubState, Volume, VolumeState,
@@ -230,7 +229,7 @@ fn replica(row: &volume::Volume, id: ReplicaId, observed: &Observations) -> Opti
     let copy_progress = syncing.or(creating.map(|report| (report.done_bytes, report.total_bytes)));
     Some(Replica {
         volume: row.name.clone(),
-        claim: claim(&row.properties),
+        claim: row.claim(),
         id: id.0,
         node: member.node.clone(),
         pool: location.pool.clone(),
@@ -416,7 +415,7 @@ fn state_phrase(state: ReplicaState) -> &'static str {
         ReplicaState::Creating => "is being created",
         ReplicaState::InSync => "is in sync",
         ReplicaState::Stale => "is stale",
-        ReplicaState::Syncing => "is syncing",
+        ReplicaState::Syncing => "is being resynced",
         ReplicaState::Offline => "is offline",
         ReplicaState::Failed => "has failed",
         ReplicaState::Deleting => "is being deleted",
@@ -463,7 +462,7 @@ fn attachment(
     let (state, reason) = attachment_state(row, node, stored, engine, observed);
     Attachment {
         volume: row.name.clone(),
-        claim: claim(&row.properties),
+        claim: row.claim(),
         node: node.to_owned(),
         transport: stored.transport.clone(),
         read_only: stored.read_only,

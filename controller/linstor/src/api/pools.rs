@@ -210,7 +210,7 @@ pub(super) async fn create_on(
     }
 }
 
-/// The over-provisioning limit that a change sets or resets.
+/// The overprovisioning limit that a change sets or resets.
 fn oversubscription(change: &Change) -> Result<Option<f64>> {
     let Some(text) = change.sets(OVERSUBSCRIPTION) else {
         return Ok(change

@@ -96,7 +96,7 @@ pub struct ChangePool {
     pub expect: Option<u64>,
     /// The new tags, which replace all existing ones.
     pub tags: Option<Vec<String>>,
-    /// The new over-provisioning limit, in thousandths.
+    /// The new overprovisioning limit, in thousandths.
     pub overprovision_milli: Option<u64>,
 }
 
@@ -123,7 +123,7 @@ pub struct PoolFailure {
 /// The arguments of [`crate::Action::ReplacePool`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplacePool {
-    /// The new storage. The pool keeps its tags and its over-provisioning limit.
+    /// The new storage. The pool keeps its tags and its overprovisioning limit.
     #[serde(rename = "wish")]
     pub spec: StoredPoolSpec,
     /// The revision at which the pool was observed to have failed.

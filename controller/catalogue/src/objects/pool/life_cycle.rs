@@ -221,5 +221,5 @@ fn difference(current: &StoredPoolSpec, spec: &StoredPoolSpec) -> Option<String>
         return Some(format!("its tags are {}", current.tags.join(", ")));
     }
     (current.overprovision_milli != spec.overprovision_milli)
-        .then(|| "it has a different over-provisioning limit".to_owned())
+        .then(|| "it has a different overprovisioning limit".to_owned())
 }

@@ -139,6 +139,16 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// The Kubernetes claim as `NAMESPACE/NAME`.
+    pub fn claim(&self) -> Option<String> {
+        stor_api::kubernetes::claim(&self.properties)
+    }
+
+    /// What a message calls the volume: its claim, if it has one, and its name.
+    pub fn label(&self) -> String {
+        stor_api::kubernetes::label(&self.name, self.claim().as_deref())
+    }
+
     pub(crate) fn object(&self) -> Object {
         Object::new(Kind::Volume, &self.name)
     }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use stor_api::kubernetes::claim;
 use stor_api::objects::ConsequenceKind::InterruptsIo;
 use stor_api::objects::{DEFAULT_SECTOR_SIZE, Plan};
 use stor_api::size;
@@ -43,7 +42,7 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -
         }
         Action::GiveVolume(args) => {
             let volume = require_volume(view, &args.name.from).await?;
-            if let Some(claim) = claim(&volume.properties) {
+            if let Some(claim) = volume.claim() {
                 let message = format!(
                     "Claim {claim} loses volume {}, so its pods can no longer start.",
                     volume.name

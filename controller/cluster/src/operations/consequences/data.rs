@@ -16,6 +16,7 @@ use stor_catalogue::volume::{self, Placement, TrashVolume, Volume, VolumeFilter,
 use stor_catalogue::{Action, schedule};
 use stor_decisions::protection::{kept, volumes};
 use stor_input::duration;
+use stor_replication::ids::SnapshotId;
 
 use super::short_time;
 use crate::cluster::ReadView;
@@ -43,19 +44,12 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -
                 ))
                 .about(one.id)
         }),
-        Action::RollBack(args) => snapshot::snapshot(view.rows(), args.snapshot).await?.map(|one| {
-            rollback(
-                &one.volume_name,
-                &format!("its state at {}", short_time(&one.created)),
-                args.keep_seconds,
-            )
-            .about(one.id)
-        }),
+        Action::RollBack(args) => roll_back_to(view, args.snapshot, args.keep_seconds).await?,
         Action::Reinstate(args) => volume::volume(view.rows(), args.item.volume)
             .await?
             .map(|volume| {
                 let state = "its state before an earlier rollback";
-                rollback(&volume.name, state, args.keep_seconds).about(args.item.since)
+                rollback(&volume.label(), state, args.keep_seconds).about(args.item.since)
             }),
         Action::DeleteBackup(job) => job.subject.backups.first().map(|(backup, snapshot)| {
             let message = format!(
@@ -102,14 +96,15 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -
         }
         Action::AcceptRollback(args) => volume::volume(view.rows(), args.volume).await?.map(|volume| {
             DeletesData
-                .because(format!("Volume {} will lose its later writes.", volume.name))
+                .because(format!("Volume {} will lose its later writes.", volume.label()))
                 .about(args.volume)
         }),
         Action::RestoreInPlace(args) => volume::volume(view.rows(), args.volume).await?.map(|volume| {
             DeletesData
                 .because(format!(
                     "Volume {} will be overwritten with backup {}. A snapshot keeps its present content.",
-                    volume.name, args.record.description.backup
+                    volume.label(),
+                    args.record.description.backup
                 ))
                 .about(args.volume)
                 .about(args.record.description.snapshot_id)
@@ -309,6 +304,15 @@ pub(super) async fn add(view: &mut ReadView, action: &Action, plan: &mut Plan) -
     Ok(())
 }
 
+async fn roll_back_to(view: &mut ReadView, id: SnapshotId, keep_seconds: u64) -> Result<Option<Consequence>> {
+    let Some(snapshot) = snapshot::snapshot(view.rows(), id).await? else {
+        return Ok(None);
+    };
+    let volume = volume::volume(view.rows(), snapshot.volume).await?;
+    let state = format!("its state at {}", short_time(&snapshot.created));
+    Ok(volume.map(|volume| rollback(&volume.label(), &state, keep_seconds).about(id)))
+}
+
 fn rollback(volume: &str, state: &str, keep_seconds: u64) -> Consequence {
     let fate = match keep_seconds {
         0 => "All data written since then will be lost.".to_owned(),
@@ -366,6 +370,7 @@ async fn lost_node(view: &mut ReadView, node: &str) -> Result<Consequence> {
 async fn deletion(view: &mut ReadView, name: &str, with_snapshots: bool) -> Result<Consequence> {
     let volume = require_volume(view, name).await?;
     let (size, replicas) = (size::format(volume.row.size), volume.row.replicas.len());
+    let name = volume.label();
     let mut message = format!("Volume {name} ({size}) and its {replicas} replicas will be deleted.");
     if with_snapshots {
         let all = snapshot::snapshots(view.rows(), SnapshotFilter::Volume(volume.row.volume)).await?;
@@ -395,7 +400,7 @@ fn move_to_trash(volume: &Volume, args: &TrashVolume, lacks_room: bool) -> Conse
     });
     DeletesData.because(format!(
         "Volume {} ({}) {what}{end}.",
-        volume.name,
+        volume.label(),
         size::format(volume.row.size)
     ))
 }

@@ -269,7 +269,7 @@ pub(in crate::operations) async fn check_capacity(
                 size::format(additional),
                 size::format(limit)
             );
-            let remedy = "move the replica to another pool, or raise the pool's over-provisioning limit";
+            let remedy = "move the replica to another pool, or raise the pool's overprovisioning limit";
             return Err(OperationError::NoPlacement(
                 Explanation::boxed(title, detail, remedy),
                 Vec::new(),

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::observed::Observations;
 use crate::placement::{FULL_PERCENT, HIGH_PERCENT, Node, Report};
 
-/// The minimum weight of a replica is its size divided by this value, the default over-provisioning limit.
+/// The minimum weight of a replica is its size divided by this value, the default overprovisioning limit.
 /// This also spreads thin volumes that are still empty.
 const MIN_WEIGHT_DIVISOR: u64 = 20;
 /// Two pools are balanced if their loads differ by no more than this, in percent of the lower load.

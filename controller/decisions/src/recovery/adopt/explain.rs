@@ -45,7 +45,7 @@ pub(super) fn steps(
             ids => format!("in-sync set {}", numbers(ids)),
         };
         let fence = match one.stored.fence_epoch {
-            fence if fence > one.found.report.stored_epoch => format!(", promised epoch {fence}"),
+            fence if fence > one.found.report.stored_epoch => format!(", fenced at epoch {fence}"),
             _ => String::new(),
         };
         steps.push(format!(

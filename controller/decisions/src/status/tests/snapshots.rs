@@ -74,7 +74,7 @@ fn blocked_drain_reports_what_blocks_it() {
     }];
     assert_eq!(
         obstacle(&cluster, &[]).unwrap(),
-        "cannot evacuate node s1: it still holds snapshot db1@a (cannot rebuild it on s2: s1 cannot read it)"
+        "node s1 still holds snapshot db1@a (cannot rebuild it on s2: s1 cannot read it)"
     );
     let stuck = Step {
         volume: "db1".into(),

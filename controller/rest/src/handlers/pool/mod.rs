@@ -42,7 +42,7 @@ routes! { routes() -> ();
         pools_get: GET "pools/{pool}/nodes/{node}" [Viewer, Tenant] pools::get -> 200 Pool;
         /// Create a pool on a node.
         pools_create: POST "pools" [Admin] pools::create -> 201 Pool | 200 Pool = "The pool already exists";
-        /// Change the tags or the over-provisioning limit of a pool on a node.
+        /// Change the tags or the overprovisioning limit of a pool on a node.
         pools_set: PATCH "pools/{pool}/nodes/{node}" [Admin] pools::set -> 200 Pool;
         /// Reset the checksum errors of a pool on a node. This clears their health check.
         pools_clear_errors: DELETE "pools/{pool}/nodes/{node}/errors" [Operator] pools::clear_errors -> 200 Pool;

@@ -18,9 +18,9 @@ use crate::handlers::pool::pool_backing;
 use crate::problem::Failure;
 use crate::response::{HandlerResult, change, change_settings, created, no_content, object, paginate};
 
-/// Default over-provisioning limit, in thousandths: a pool may provision 20 times its capacity.
+/// Default overprovisioning limit, in thousandths: a pool may provision 20 times its capacity.
 const DEFAULT_OVERPROVISION_MILLI: u64 = 20_000;
-/// Highest accepted over-provisioning limit. A higher value would be no limit in practice.
+/// Highest accepted overprovisioning limit. A higher value would be no limit in practice.
 const MAX_OVERPROVISION: f64 = 1_000.0;
 
 pub(super) async fn list(List(ctx, list): List) -> HandlerResult {
@@ -139,7 +139,7 @@ fn sorted(mut tags: Vec<String>) -> Vec<String> {
     tags
 }
 
-/// Validates an over-provisioning limit and converts it to thousandths for the catalogue.
+/// Validates an overprovisioning limit and converts it to thousandths for the catalogue.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -148,7 +148,7 @@ fn sorted(mut tags: Vec<String>) -> Vec<String> {
 fn thousandths(limit: f64) -> Result<u64, Failure> {
     if !(1.0..=MAX_OVERPROVISION).contains(&limit) {
         return Err(Failure::invalid(format!(
-            "invalid over-provisioning limit {limit}: it must be between 1 and {MAX_OVERPROVISION}"
+            "invalid overprovisioning limit {limit}: it must be between 1 and {MAX_OVERPROVISION}"
         )));
     }
     Ok((limit * 1000.0).round() as u64)

@@ -112,7 +112,7 @@ fn every_obstacle_prevents_the_move_and_is_shown() {
         (|c| c.nodes[2].excluded = Some("drained".into()), "drained"),
         (
             |c| c.nodes[2].pools[0].overprovision_milli = 100,
-            "over-provisioning",
+            "overprovisioning",
         ),
         (|c| c.data[0] = 80 * GIB, "80 % full"),
         (
