@@ -1,10 +1,12 @@
 //! The status of the cluster, for the API and for webhooks. It includes what the leader's tasks plan to do.
 
+use std::collections::BTreeMap;
+
 use futures_util::future::BoxFuture;
-use stor_api::objects::{Controller, ControllerRole, Node, Status, Volume};
+use stor_api::objects::{Controller, ControllerRole, Event, Node, Status, Volume, volume_of};
 use stor_catalogue::node::{self, EvacuationMode};
 use stor_catalogue::volume::{self, VolumeFilter};
-use stor_catalogue::{backup, cluster, cluster_name, pool, protection, recovery, replica, snapshot};
+use stor_catalogue::{backup, cluster, cluster_name, event, pool, protection, recovery, replica, snapshot};
 use stor_decisions::observed::Refusals;
 use stor_decisions::placement::evacuation;
 use stor_decisions::protection::has_backup_schedule;
@@ -155,6 +157,22 @@ pub fn nodes<'a>(
         }
         Ok(nodes)
     })
+}
+
+/// Builds the API objects of events, with the claims of their volumes.
+pub async fn events(view: &mut ReadView, rows: &[event::Event]) -> Result<Vec<Event>, OperationError> {
+    let mut events: Vec<Event> = rows.iter().map(status::event).collect();
+    let mut claims = BTreeMap::new();
+    for event in &mut events {
+        if let Some(name) = volume_of(&event.object) {
+            if !claims.contains_key(name) {
+                let volume = volume::volume_named(view.rows(), name).await?;
+                claims.insert(name.to_owned(), volume.and_then(|volume| volume.claim()));
+            }
+            event.claim = claims.get(name).cloned().flatten();
+        }
+    }
+    Ok(events)
 }
 
 /// Returns the controllers as the leader sees them, sorted by name.

@@ -13,6 +13,7 @@ use futures_util::stream::{self, Stream};
 use serde::Deserialize;
 use stor_catalogue::api_token::Role;
 use stor_catalogue::event;
+use stor_cluster::reconcile::status;
 use stor_raft::{HttpRequest, HttpResponse};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
@@ -201,7 +202,7 @@ async fn page(state: &EventStream) -> Result<Vec<stor_api::objects::Event>, Fail
     .await?;
     let mut view = state.proxy.cluster.local_read_view().await?;
     let rows = event::events(view.rows(), state.after, EVENT_BATCH_SIZE).await?;
-    crate::handlers::cluster::events::to_api(&mut view, &rows).await
+    Ok(status::events(&mut view, &rows).await?)
 }
 
 struct Watch {

@@ -1,19 +1,16 @@
 //! Handler for the event log.
 
-use std::collections::BTreeMap;
-
 use axum::http::Uri;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use stor_api::objects::{Event, Page, Severity, volume_of};
-use stor_catalogue::{event, volume};
-use stor_cluster::cluster::{Context, ReadView};
-use stor_decisions::status;
+use stor_api::objects::{Page, Severity};
+use stor_catalogue::event;
+use stor_cluster::cluster::Context;
+use stor_cluster::reconcile::status;
 
 use crate::extract;
 use crate::handlers::cluster::log_filter::LogParams;
-use crate::problem::Failure;
 use crate::response::HandlerResult;
 
 /// Page size if the request has no `limit`.
@@ -44,22 +41,6 @@ pub(in crate::handlers) struct EventParams {
     severity: Option<Severity>,
 }
 
-/// Builds the API objects, with the claims of their volumes.
-pub(crate) async fn to_api(view: &mut ReadView, rows: &[event::Event]) -> Result<Vec<Event>, Failure> {
-    let mut events: Vec<Event> = rows.iter().map(status::event).collect();
-    let mut claims = BTreeMap::new();
-    for event in &mut events {
-        if let Some(name) = volume_of(&event.object) {
-            if !claims.contains_key(name) {
-                let volume = volume::volume_named(view.rows(), name).await?;
-                claims.insert(name.to_owned(), volume.and_then(|volume| volume.claim()));
-            }
-            event.claim = claims.get(name).cloned().flatten();
-        }
-    }
-    Ok(events)
-}
-
 pub(super) async fn events(Extension(ctx): Extension<Context>, uri: Uri) -> HandlerResult {
     let (log, rest) = LogParams::split(&uri)?;
     let query: EventParams = extract::query(&rest)?;
@@ -75,7 +56,7 @@ pub(super) async fn events(Extension(ctx): Extension<Context>, uri: Uri) -> Hand
         limit + 1,
     )
     .await?;
-    let mut items = to_api(&mut view, &rows).await?;
+    let mut items = status::events(&mut view, &rows).await?;
     let more = items.len() as u64 > limit;
     items.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
     let next = items.last().filter(|_| more).map(|event| event.seq.to_string());

@@ -5,7 +5,7 @@ pub(super) mod annotations;
 pub(crate) mod backup;
 pub(super) mod cluster_name;
 pub(super) mod controllers;
-pub(crate) mod events;
+pub(super) mod events;
 pub(super) mod io;
 pub(super) mod log_filter;
 pub(super) mod metrics;
