@@ -122,7 +122,7 @@ fn given_volume_takes_its_snapshots_and_leaves_its_backups() -> anyhow::Result<(
         refused(cluster, "volume give a.db b --yes", "quota")?;
         run("tenant set b --quota 0")?;
         refused(cluster, "volume give a.db b --name a.db --yes", "another tenant")?;
-        ensure!(run("volume give a.db b --dry-run")?.contains("Claim db loses"));
+        ensure!(run("volume give a.db b --dry-run")?.contains("Claim secret/db loses"));
         run("snapshot grant a.db@monday a")?;
         run("volume give a.db b --yes")?;
         ensure!(run("snapshot list --granted -o name")?.is_empty());
