@@ -76,10 +76,12 @@ impl OldCluster {
     pub(crate) fn start_controller(&mut self) -> anyhow::Result<()> {
         let mut command = Command::new(built("stor-controller")?);
         command.arg("run");
-        self.spawn_controller(command)
+        self.spawn_controller(command)?;
+        self.retry(&["node", "list"]).map(drop)
     }
 
-    /// Replaces the controller's directory with one restored from the old backup, and starts it.
+    /// Replaces the controller's directory with one restored from the old backup, and starts it. It accepts no token until
+    /// most storage nodes have reported.
     pub(crate) fn restore_controller(&mut self) -> anyhow::Result<()> {
         self.is_restored = true;
         let ca = self.path("authority.pem");
@@ -104,8 +106,7 @@ impl OldCluster {
         ]);
         command.current_dir(&self.root);
         command.env("STOR_TEST_TIMEOUTS", "webhook-delay=1");
-        self.spawn("c1", command)?;
-        self.retry(&["node", "list"]).map(drop)
+        self.spawn("c1", command)
     }
 
     /// Starts the satellites on their old directories, and waits until each is online.
@@ -113,7 +114,14 @@ impl OldCluster {
         for (port, node) in (2..).zip(STORAGE_NODES) {
             self.start_node(node, &["--data-listen", &self.address(port)])?;
         }
-        self.start_node(DISKLESS_NODE, &[])
+        self.start_node(DISKLESS_NODE, &[])?;
+        for node in STORAGE_NODES.into_iter().chain([DISKLESS_NODE]) {
+            wait::until(wait::LONG, &format!("node {node} is online"), || {
+                let described = self.retry(&["node", "describe", node])?;
+                Ok(described.get("state").is_some_and(|state| state == "online"))
+            })?;
+        }
+        Ok(())
     }
 
     fn start_node(&mut self, node: &'static str, flags: &[&str]) -> anyhow::Result<()> {
@@ -126,11 +134,7 @@ impl OldCluster {
         command.arg("--state-dir").arg(self.path(node));
         command.arg("--device-dir").arg(self.path(node).join("dev"));
         command.current_dir(self.path(node));
-        self.spawn(node, command)?;
-        wait::until(wait::LONG, &format!("node {node} is online"), || {
-            let described = self.retry(&["node", "describe", node])?;
-            Ok(described.get("state").is_some_and(|state| state == "online"))
-        })
+        self.spawn(node, command)
     }
 
     /// Gives a node the certificate that it would have by now if it had kept running its release.
