@@ -75,8 +75,8 @@ struct Load {
 #[derive(Debug, PartialEq, Eq)]
 struct IdleEngine {
     since: Instant,
-    /// The resynced bytes, repaired bytes and membership version at `since`.
-    copied: (u64, u64, u64),
+    /// The resynced bytes, repaired bytes, membership version and replica count at `since`.
+    copied: (u64, u64, u64, usize),
 }
 
 impl OfflineResync {
@@ -301,6 +301,8 @@ impl OfflineResync {
             counters.resynced_bytes,
             counters.repaired_bytes,
             volume.row.view.config.0,
+            // A replica that is still being created needs the engine in a moment.
+            volume.row.replicas.len(),
         );
         let idle = self.idle.entry(id).or_insert(IdleEngine { since: now, copied });
         if idle.copied != copied {

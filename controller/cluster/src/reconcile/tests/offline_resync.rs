@@ -285,6 +285,29 @@ fn fencing_engines_are_exempt_from_engine_limit() {
     assert_eq!(decide(&[volume()], &many(false)[..4], 5).first(), None);
 }
 
+/// An engine that stops during a move does not store the last view in the new replica.
+#[test]
+fn a_new_replica_restarts_the_idle_timeout() {
+    let (mut resync, start) = (OfflineResync::default(), Instant::now());
+    let mut idle = resyncing_on_s1();
+    idle.row.replicas.get_mut(&ReplicaId(1)).unwrap().state = SyncState::InSync;
+    let mut moving = idle.clone();
+    let mut created = resyncing_on_s1().row.replicas.remove(&ReplicaId(1)).unwrap();
+    created.node = "s3".into();
+    moving.row.replicas.insert(ReplicaId(7), created);
+    let mut at = |volume: &Volume, seconds: u32| {
+        let now = start + SECOND * seconds;
+        let observed = observations(now, vec![engine(EngineState::Serving)]);
+        resync.decide(&[], std::slice::from_ref(volume), &observed, LONG_UPTIME, now)
+    };
+    assert_eq!(at(&idle, 0).first(), None);
+    assert_eq!(at(&moving, 3).first(), None);
+    assert!(
+        is_stop(&at(&moving, 6), false),
+        "the replica may never be created"
+    );
+}
+
 #[test]
 fn offline_resync_stops_after_idle_timeout() {
     let (mut resync, start) = (OfflineResync::default(), Instant::now());
