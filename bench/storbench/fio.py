@@ -6,9 +6,9 @@ import selectors
 import signal
 import subprocess
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from .process import Failure, Timeout, cpu_seconds, require
@@ -32,6 +32,18 @@ class Target:
     cached_file: Path | None = None
     # The servers that are Stor's engines.
     engines: list[int] = field(default_factory=list)
+    # Further devices that get the same job at the same time.
+    others: Sequence[Options] = ()
+
+
+def together(first: Target, *others: Target) -> Target:
+    """Returns a target whose results are those of all these devices."""
+    return replace(
+        first,
+        servers=list({pid for one in (first, *others) for pid in one.servers}),
+        engines=[pid for one in (first, *others) for pid in one.engines],
+        others=[one.options for one in others],
+    )
 
 
 @dataclass(frozen=True)
@@ -57,9 +69,11 @@ class Load:
 
     def __init__(self, target: Target, options: Options, scratch: Path) -> None:
         require("fio", "fio")
-        settings = {**DEFAULTS, **target.options, **options}
         job = scratch / "job.fio"
-        job.write_text("[job]\n" + "".join(f"{key}={value}\n" for key, value in settings.items()))
+        with job.open("w") as file:
+            for device in (target.options, *target.others):
+                settings = {**DEFAULTS, "group_reporting": 1, **device, **options}
+                file.write("[job]\n" + "".join(f"{key}={value}\n" for key, value in settings.items()))
         self.target, self.scratch = target, scratch
         self.timeout = TIMEOUT + int(str(options.get("runtime", 0)).removesuffix("ms")) // 1000
         self.cpu_before, self.engine_before = cpu_seconds(target.servers), cpu_seconds(target.engines)

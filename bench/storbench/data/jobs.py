@@ -6,6 +6,7 @@ take turns in short runs of a job. A ratio is the median of the rounds' ratios.
 Jobs: randwrite-DEPTH and randread-DEPTH (4 KiB), write-DEPTH and read-DEPTH (128 KiB), through an NBD socket.
 randrw and rw mix reads and writes. A suffix such as -64k sets the size, and -flush flushes each write.
 With the prefix device-, they use a kernel device, as pgbench does. Those jobs need root and omit the peers.
+With the prefix four-, they run on four volumes at once, and omit the peers too.
 """
 
 import argparse
@@ -72,7 +73,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def selected_jobs(wanted: list[workloads.Job] | None) -> list[workloads.Job]:
     found = []
     for job in wanted or workloads.jobs(JOBS):
-        if job.access != "socket" and os.geteuid():
+        if job.access in ("device", "database") and os.geteuid():
             missing = "a kernel device needs root"
         elif job.access == "database" and not postgres.programs():
             missing = "PostgreSQL not found (apt-get install postgresql)"
@@ -103,19 +104,22 @@ def label(build: Build, mode: str) -> str:
     return f"{build.name}, {MODES[mode].title}"
 
 
-def attach(stack: ExitStack, stor: cluster.Cluster, mode: str, access: str, size: int) -> fio.Target:
-    volume, name = f"{mode}-{access}", label(stor.build, mode)
+def create(stor: cluster.Cluster, volume: str, mode: str, size: int) -> str:
     replicas = 3 if mode == "three" else 2
     if mode == "tenant":
-        stor.ctl("tenant", "create", access)
-        stor.ctl("volume", "create", volume, str(size), "--replicas", str(replicas), "--tenant", access)
+        stor.ctl("tenant", "create", volume)
+        stor.ctl("volume", "create", volume, str(size), "--replicas", str(replicas), "--tenant", volume)
     else:
         stor.create(volume, size, replicas, encrypted=mode == "encrypted", checksums=mode != "unchecked")
-    return (
-        stor.attach(volume, label=name)
-        if access == "socket"
-        else stack.enter_context(stor.device(volume, name))
-    )
+    return volume
+
+
+def attach(stack: ExitStack, stor: cluster.Cluster, mode: str, access: str, size: int) -> fio.Target:
+    name, count = label(stor.build, mode), 4 if access == "four" else 1
+    volumes = [create(stor, f"{mode}-{access}-{index}", mode, size) for index in range(count)]
+    if access in ("socket", "four"):
+        return fio.together(*(stor.attach(volume, label=name) for volume in volumes))
+    return stack.enter_context(stor.device(volumes[0], name))
 
 
 def memory(stor: cluster.Cluster) -> dict[str, float]:
@@ -167,7 +171,7 @@ def run(args: argparse.Namespace, builds: list[Build], work: Path) -> Outcome:
     ]
     sizes = {job.access: postgres.SIZE if job.access == "database" else args.size for job in jobs}
     peers = peers if "socket" in sizes else []
-    space = 3 * len(variants) * sum(sizes.values())
+    space = 3 * len(variants) * (sum(sizes.values()) + 3 * sizes.get("four", 0))
     options.require_space(work, space + sum(PEERS[name].space(args.size) for name in peers))
     with ExitStack() as stack:
         # Raft's heartbeats would add to the figures per request, but the memory limit is for a full cluster.

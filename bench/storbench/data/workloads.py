@@ -19,7 +19,7 @@ class Shape(NamedTuple):
 
 @dataclass(frozen=True)
 class Job:
-    """`access` is how the job reaches a volume: `socket`, `device` or `database`."""
+    """`access` is how the job reaches a volume: `socket`, `four` sockets, `device` or `database`."""
 
     name: str
     title: str
@@ -46,20 +46,17 @@ class Job:
 def job(name: str) -> Job:
     if name == "pgbench":
         return Job(name, f"pgbench, {postgres.CLIENTS} clients", "database")
-    form = r"(device-)?((rand)?(?:read|write|rw))-([1-9]\d*)(?:-([1-9]\d*)k)?(-flush)?"
+    form = r"(?:(device|four)-)?((rand)?(?:read|write|rw))-([1-9]\d*)(?:-([1-9]\d*)k)?(-flush)?"
     if not (match := re.fullmatch(form, name)):
         raise argparse.ArgumentTypeError(
             f"{name!r} is not a job such as randread-1, device-write-16, randrw-8-64k or pgbench"
         )
-    device, pattern, is_random, depth, size, flush = match.groups()
+    access, pattern, is_random, depth, size, flush = match.groups()
     block_kib = int(size or (4 if is_random else 128))
     kind = pattern.replace("rand", "random ").replace("rw", "mix")
-    title = (
-        f"{block_kib} KiB {kind}, depth {depth}{', flushed' if flush else ''}{', device' if device else ''}"
-    )
-    return Job(
-        name, title, "device" if device else "socket", Shape(pattern, block_kib, int(depth)), bool(flush)
-    )
+    place = {"device": ", device", "four": ", four volumes"}.get(access, "")
+    title = f"{block_kib} KiB {kind}, depth {depth}{', flushed' if flush else ''}{place}"
+    return Job(name, title, access or "socket", Shape(pattern, block_kib, int(depth)), bool(flush))
 
 
 def jobs(names: str) -> list[Job]:
