@@ -17,7 +17,7 @@ fn alert_rules_pass_their_unit_tests() -> anyhow::Result<()> {
 #[test]
 fn every_alert_is_annotated_documented_and_tested_firing_and_silent() -> anyhow::Result<()> {
     let (rules, tests) = (parsed("alerts.yml")?, parsed("alerts.test.yml")?);
-    let manual = fs::read_to_string(shipped("../../docs/admin/monitoring.md"))?;
+    let manual = fs::read_to_string(shipped("../../docs/reference/alerts.md"))?;
     let (rules, tests) = (objects_with(&rules, "alert"), objects_with(&tests, "alertname"));
     ensure!(!rules.is_empty());
     for rule in rules {
@@ -35,7 +35,7 @@ fn every_alert_is_annotated_documented_and_tested_firing_and_silent() -> anyhow:
         );
         ensure!(
             manual.contains(&format!("| `{name}` | {severity} |")),
-            "monitoring.md lacks {name}"
+            "alerts.md lacks {name}"
         );
         for fires in [true, false] {
             let is_tested = tests

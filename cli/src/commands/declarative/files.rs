@@ -52,7 +52,7 @@ pub(super) fn load(paths: &[PathBuf]) -> Result<Objects, Failure> {
     loader.errors.truncate(MAX_ERRORS);
     Err(Failure::new(Exit::Usage, "invalid configuration")
         .detail(loader.errors.join("\n"))
-        .help("correct the files; `storctl dump` prints an example, and docs/admin/declarative.md lists the fields"))
+        .help("correct the files; `storctl dump` prints an example, and docs/reference/declarative-fields.md lists the fields"))
 }
 
 impl Loader {

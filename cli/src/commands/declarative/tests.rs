@@ -9,6 +9,7 @@ use super::plan::Plan;
 use super::{cluster, secrets};
 
 const MANUAL: &str = include_str!("../../../../docs/admin/declarative.md");
+const FIELDS: &str = include_str!("../../../../docs/reference/declarative-fields.md");
 const CLUSTER: &str = "
 tenants: [{name: t, quota: 3Gi}]
 remotes: [{name: r, url: 's3://bucket/x', endpoint: 'https://s3.example.com'}]
@@ -207,8 +208,8 @@ fn field_schema(kind: Kind, field: &Setting) -> Value {
         }
     };
     let heading = format!("`{}`", kind.section());
-    let section = MANUAL
-        .split("\n### ")
+    let section = FIELDS
+        .split("\n## ")
         .find(|text| text.starts_with(&heading))
         .unwrap();
     let mut rows = section.lines().map(|line| line.split('|').collect::<Vec<_>>());
