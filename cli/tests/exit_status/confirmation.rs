@@ -18,6 +18,7 @@ fn delete_without_a_terminal_requires_yes() {
     );
 
     let deleting = self::fake(vec![
+        volume_response(VolumeState::Healthy),
         (200, "{}".into()),
         volume_response(VolumeState::Deleting),
         rejection(404)[0].clone(),
@@ -26,28 +27,22 @@ fn delete_without_a_terminal_requires_yes() {
     assert_eq!(output.status.code(), Some(0), "{}", err(&output));
     assert_eq!(out(&output), "volume db1 deleted\n");
     assert_eq!(
-        deleting.requests.lock().unwrap()[0],
+        deleting.requests.lock().unwrap()[1],
         "DELETE /api/v1/volumes/db1 HTTP/1.1"
     );
 }
 
 #[test]
 fn force_names_the_fenced_node_and_requires_confirmation() {
-    for (line, lookups) in [
-        ("volume delete db1 --force", 1),
-        ("volume detach db1 --force", 2),
-        ("volume detach db1 --node k1 --force", 1),
+    for line in [
+        "volume delete db1 --force",
+        "volume detach db1 --force",
+        "volume detach db1 --node k1 --force",
     ] {
         let message = "Volume db1 is attached on node k1 as /dev/stor/db1. Unwritten data is lost.";
         let consequences = [serde_json::json!({"kind": "interrupts-io", "message": message})];
         let plan = serde_json::json!({"steps": [], "placement": [], "consequences": consequences});
-        let fake = fake(
-            [
-                vec![attached(AttachmentState::Attached); lookups],
-                vec![(200, plan.to_string())],
-            ]
-            .concat(),
-        );
+        let fake = fake(vec![attached(AttachmentState::Attached), (200, plan.to_string())]);
         let output = storctl(&fake.url, line);
         assert_eq!(output.status.code(), Some(2), "{line}: {}", err(&output));
         for word in ["node k1", "/dev/stor/db1", "is lost", "--force --yes"] {

@@ -40,14 +40,15 @@ fn existing_volume_is_not_reported_as_created() {
 #[test]
 fn delete_and_detach_print_one_json_document() {
     let not_found = rejection(404)[0].clone();
-    let deleted = fake(vec![(200, "{}".into()), not_found]);
+    let healthy = || volume_response(VolumeState::Healthy);
+    let deleted = fake(vec![healthy(), (200, "{}".into()), not_found]);
     let output = storctl(&deleted.url, "volume delete db1 --yes -o json");
     let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(
         printed,
         serde_json::json!({"kind": "volume", "name": "db1", "result": "deleted"})
     );
-    let detached = fake(vec![(200, "{}".into()), volume_response(VolumeState::Healthy)]);
+    let detached = fake(vec![healthy(), (200, "{}".into()), healthy()]);
     let output = storctl(&detached.url, "volume detach db1 --node k1 -o json");
     let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(

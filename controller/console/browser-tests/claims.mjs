@@ -27,6 +27,17 @@ function claimsLeadInStorctl() {
   }
   assert.match(shell("storctl volume list --no-headers"), /^kc1.pvc/);
   assert.match(shell(`storctl volume attach ${NAMES[0]} --node k1 --transport socket`), new RegExp(`^volume ${CLAIMS[0]} \\(kc1`));
+  assert.ok(shell("storctl node ok-to-stop k1 2>&1 || true").includes(`${CLAIMS[0]} (`));
+  assert.ok(shell("storctl node drain s1 --dry-run").includes(`${CLAIMS[0]} (`));
+}
+
+function anEarlierVolumeLendsNoClaim() {
+  shell(`set -e; storctl volume create kc1.reused 4Mi --tenant kc1; storctl volume delete kc1.reused --yes
+    storctl volume create kc1.reused 4Mi --tenant kc1
+    storctl volume set kc1.reused --property kubernetes/namespace=shop,kubernetes/claim=new`);
+  const created = json("event list --limit 0").items.filter((event) => event.object === "volume/kc1.reused" && event.kind === "volume-created");
+  assert.deepEqual(created.map((event) => event.claim), [undefined, "shop/new"]);
+  assert.equal(shell("storctl volume delete kc1.reused --yes"), "volume shop/new (kc1.reused) deleted");
 }
 
 /** At every width, a row shows what tells it from the others. */
@@ -155,6 +166,7 @@ await withBrowser(async (open) => {
   await cancelKeepsTheFilter(page);
   await formOutlivesItsLogin(page);
   await previewsNameTheChange(page);
+  anEarlierVolumeLendsNoClaim();
   const tenant = await logIn(await open(), shell("storctl tenant token kc1"));
   await follow(tenant, "Pools");
   await sees(tenant, "th", "Used");

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use stor_api::kubernetes::label;
 use stor_api::objects::{Secret, Target, TargetState};
 
 use crate::output::table::{Cell, Fields, Table};
@@ -37,7 +38,7 @@ pub(super) fn summary(target: &Target) -> String {
 pub(super) fn table(targets: &[Target]) -> Table {
     table! { target in targets;
         "NAME" left => target.name.clone(),
-        "VOLUME" left => target.volume.clone(),
+        "VOLUME" left => label(&target.volume, target.claim.as_deref()),
         "PROTOCOL" left => target.protocol.word(),
         "ADDRESS" left => target.address.clone(),
         "STATE" left => Cell::state(&target.state),
@@ -56,7 +57,7 @@ pub(super) fn describe(Described { target, secrets }: &Described) -> String {
     let mut fields = Fields::default();
     fields
         .field("Name", target.name.as_str())
-        .field("Volume", target.volume.as_str())
+        .field("Volume", label(&target.volume, target.claim.as_deref()))
         .field("Sector size", format!("{} bytes", target.sector_size))
         .field("Protocol", target.protocol.word())
         .field("Address", format!("{}, port {}", target.address, target.port))

@@ -2,10 +2,9 @@
 
 use clap::Args;
 use stor_api::calls;
-use stor_api::client::Client;
 use stor_api::kubernetes::label;
 use stor_api::name::TransportKind;
-use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState};
+use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, Volume};
 
 use crate::commands::completion;
 use crate::context::Context;
@@ -123,15 +122,13 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Fa
         force,
         cancel,
     } = args;
-    let node = match node {
-        Some(node) => node,
-        None => only_node(&context.client, &name).await?,
-    };
+    let volume = context.client.volume(&name).await?;
+    let node = node.map_or_else(|| only_node(&volume), Ok)?;
     if cancel {
-        return cancel_detach(context, name, node).await;
+        return cancel_detach(context, &volume, node).await;
     }
     let request = context.prepare(calls::detach(&name, &node, force)).await?;
-    if force && context.asks() && is_connected(context, &name, &node).await? {
+    if force && context.asks() && is_connected(&volume, &node) {
         request
             .confirm(&format!("storctl volume detach {name} --node {node} --force"))
             .await?;
@@ -140,7 +137,7 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Fa
     if context.no_wait {
         return context.out.done(
             &Done::new("volume", &name, "detaching").on(&node),
-            &format!("volume {name} is being detached from node {node}"),
+            &format!("volume {} is being detached from node {node}", volume.label()),
         );
     }
     wait_until_detached(context, &name, &node)
@@ -154,17 +151,17 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Fa
         })?;
     context.out.done(
         &Done::new("volume", &name, "detached").on(&node),
-        &format!("volume {name} detached from node {node}"),
+        &format!("volume {} detached from node {node}", volume.label()),
     )
 }
 
 /// Withdraws a detach by repeating the attach with the settings of the attachment.
-async fn cancel_detach(context: &Context, name: String, node: String) -> Result<(), Failure> {
-    let volume = context.client.volume(&name).await?;
-    let Some(current) = volume.attachments.into_iter().find(|a| a.node == node) else {
+async fn cancel_detach(context: &Context, volume: &Volume, node: String) -> Result<(), Failure> {
+    let name = volume.name.clone();
+    let Some(current) = volume.attachments.iter().find(|a| a.node == node) else {
         return Err(Failure::new(
             Exit::NotFound,
-            format!("volume {name} is not attached on node {node}"),
+            format!("volume {} is not attached on node {node}", volume.label()),
         )
         .help(format!(
             "attach it again: storctl volume attach {name} --node {node}"
@@ -183,21 +180,19 @@ async fn cancel_detach(context: &Context, name: String, node: String) -> Result<
 
 /// Whether the volume is attached on a node that is online. Only then does a script need `--yes`: an offline node
 /// cannot release the volume, which is the intended use of `--force`.
-async fn is_connected(context: &Context, name: &str, node: &str) -> Result<bool, Failure> {
-    let attachments = context.client.volume(name).await?.attachments;
-    Ok(attachments
-        .iter()
-        .any(|one| one.node == node && one.state != AttachmentState::Unknown))
+fn is_connected(volume: &Volume, node: &str) -> bool {
+    let mut attachments = volume.attachments.iter();
+    attachments.any(|one| one.node == node && one.state != AttachmentState::Unknown)
 }
 
-async fn only_node(client: &Client, name: &str) -> Result<String, Failure> {
-    let volume = client.volume(name).await?;
-    let mut nodes: Vec<String> = volume.attachments.into_iter().map(|a| a.node).collect();
+fn only_node(volume: &Volume) -> Result<String, Failure> {
+    let (name, label) = (&volume.name, volume.label());
+    let mut nodes: Vec<String> = volume.attachments.iter().map(|a| a.node.clone()).collect();
     match (nodes.pop(), nodes.is_empty()) {
         (Some(node), true) => Ok(node),
         (Some(node), false) => Err(Failure::new(
             Exit::Usage,
-            format!("volume {name} is attached on more than one node"),
+            format!("volume {label} is attached on more than one node"),
         )
         .detail(format!("attached on: {node}, {}", nodes.join(", ")))
         .help(format!(
@@ -205,7 +200,7 @@ async fn only_node(client: &Client, name: &str) -> Result<String, Failure> {
         ))),
         (None, _) => Err(Failure::new(
             Exit::NotFound,
-            format!("volume {name} is not attached"),
+            format!("volume {label} is not attached"),
         )),
     }
 }

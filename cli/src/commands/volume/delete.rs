@@ -30,11 +30,7 @@ pub(super) async fn delete(
     let request = context.prepare(call).await?;
     // Fetch the volume first: its id distinguishes its tombstones from those of earlier volumes with the same
     // name.
-    let forced = if force {
-        Some(context.client.volume(name).await?)
-    } else {
-        None
-    };
+    let volume = context.client.volume(name).await?;
     let flags = [(!to_delete.is_empty(), " --snapshots"), (force, " --force")];
     let flags = flags
         .map(|(is_set, flag)| if is_set { flag } else { "" })
@@ -43,32 +39,34 @@ pub(super) async fn delete(
         .confirm(&format!("storctl volume delete {name}{flags}"))
         .await?;
     request.send().await?;
-    if let Some(volume) = forced {
+    if force {
         return finish_forced_delete(context, &volume).await;
     }
     if context.no_wait {
         return context.out.done(
             &Done::new("volume", name, "deleting"),
-            &format!("volume {name} is being deleted"),
+            &format!("volume {} is being deleted", volume.label()),
         );
     }
     wait::volume::wait_until_deleted(context, name).await?;
     for snapshot in &to_delete {
         wait::snapshot::wait_until_deleted(context, snapshot).await?;
     }
-    context.out.report("volume", name, "deleted")
+    let text = format!("volume {} deleted", volume.label());
+    context.out.done(&Done::new("volume", name, "deleted"), &text)
 }
 
 /// Marks a volume for deferred deletion: it is deleted together with its last snapshot.
 pub(super) async fn delete_deferred(context: &Context, name: &str) -> Result<(), Failure> {
     let request = context.prepare(calls::retire_volume(name)).await?;
+    let volume = context.client.volume(name).await?.label();
     request
         .confirm(&format!("storctl volume delete {name} --keep-snapshots"))
         .await?;
     request.send().await?;
     context.out.done(
         &Done::new("volume", name, "deleting"),
-        &format!("volume {name} will be deleted when it has no more snapshots"),
+        &format!("volume {volume} will be deleted when it has no more snapshots"),
     )
 }
 

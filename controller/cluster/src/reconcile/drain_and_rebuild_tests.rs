@@ -316,6 +316,7 @@ fn planned_replacements_reserve_pool_capacity() {
 fn concurrent_replacements_are_limited() {
     let step = |n: u32| placement::evacuation::Step {
         volume: format!("v{n}"),
+        label: format!("v{n}"),
         replica: ReplicaId(0),
         node: "s1".into(),
         action: if n < 10 {

@@ -151,7 +151,8 @@ pub fn nodes<'a>(
                     node: Some(&row.name),
                 };
                 let snapshots = snapshot::snapshots(view.rows(), on_node).await?;
-                node.drain = status::drain(row, &steps, &snapshots, &view.observations);
+                let targets = target::summaries_of(view, Some(&row.name)).await?;
+                node.drain = status::drain(row, &steps, &snapshots, &targets, &view.observations);
             }
             nodes.push(node);
         }
@@ -163,13 +164,20 @@ pub fn nodes<'a>(
 pub async fn events(view: &mut ReadView, rows: &[event::Event]) -> Result<Vec<Event>, OperationError> {
     let mut events: Vec<Event> = rows.iter().map(status::event).collect();
     let mut claims = BTreeMap::new();
-    for event in &mut events {
+    for (event, row) in events.iter_mut().zip(rows) {
         if let Some(name) = volume_of(&event.object) {
             if !claims.contains_key(name) {
                 let volume = volume::volume_named(view.rows(), name).await?;
-                claims.insert(name.to_owned(), volume.and_then(|volume| volume.claim()));
+                claims.insert(
+                    name.to_owned(),
+                    volume.and_then(|volume| Some((volume.claim()?, volume.created))),
+                );
             }
-            event.claim = claims.get(name).cloned().flatten();
+            // An event has only the name, which an earlier volume may have had.
+            let known = claims.get(name).cloned().flatten();
+            event.claim = known
+                .filter(|(_, created)| *created <= row.time)
+                .map(|(claim, _)| claim);
         }
     }
     Ok(events)

@@ -20,7 +20,7 @@ pub(crate) async fn list(session: Session) -> Response {
         [
             link("target", &target.name),
             badge(&target.state),
-            link("volume", &target.volume),
+            widgets::volume(&target.volume, target.claim.as_deref()),
             text(target.protocol.word()),
             text(&target.address),
             gateway(target),
@@ -73,7 +73,7 @@ fn details(session: &Session, target: &Target) -> Markup {
     let name = target.name.as_str();
     let action = |id| button(session, id, &[("target", name)]);
     let facts = [
-        ("Volume", link("volume", &target.volume)),
+        ("Volume", widgets::volume(&target.volume, target.claim.as_deref())),
         ("Protocol", text(target.protocol.word())),
         (
             "Address",

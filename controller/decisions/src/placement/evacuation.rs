@@ -90,6 +90,8 @@ pub(super) fn is_overdue(since: Option<&Time>, policy: Policy, now: jiff::Timest
 pub struct Step {
     /// The volume name.
     pub volume: String,
+    /// What messages call the volume.
+    pub label: String,
     /// The replica to evacuate.
     pub replica: ReplicaId,
     /// The node that holds the replica.
@@ -204,6 +206,7 @@ pub fn steps(
             }
             steps.push(Step {
                 volume: volume.name.clone(),
+                label: volume.label(),
                 replica: *replica,
                 node: member.node.clone(),
                 action: next_action,

@@ -1,6 +1,6 @@
 //! The progress of evacuations, and the health checks for those and the rebuilds that are blocked.
 
-use stor_api::objects::{Check, DrainState, Severity};
+use stor_api::objects::{Check, DrainState, Severity, Target};
 use stor_catalogue::node::{EvacuationMode, Node};
 use stor_catalogue::snapshot::{Snapshot, SnapshotPhase, SnapshotReplicaPhase};
 use stor_proto::satellite::SnapshotReplicaState;
@@ -46,11 +46,12 @@ fn not_rebuilt(facts: &StatusInputs<'_>) -> Vec<Check> {
     steps.filter_map(blocked).collect()
 }
 
-/// The progress of a node's drain. `steps` and `snapshots` include those of the node.
+/// The progress of a node's drain. `steps` and `snapshots` include those of the node, and `targets` have yet to leave it.
 pub fn drain(
     node: &Node,
     steps: &[Step],
     snapshots: &[Snapshot],
+    targets: &[Target],
     observed: &Observations,
 ) -> Option<DrainState> {
     let has_copy = |one: &Snapshot| {
@@ -58,9 +59,13 @@ pub fn drain(
         copies.any(|copy| copy.node == node.name && copy.phase != SnapshotReplicaPhase::Deleting)
     };
     (node.evacuation == Some(EvacuationMode::Drain)).then(|| {
-        if !obstacles(node, steps, snapshots, observed).is_empty() {
+        let is_stuck = |one: &Target| one.gateway.as_ref() == Some(&node.name) && one.standby.is_empty();
+        if !obstacles(node, steps, snapshots, observed).is_empty() || targets.iter().any(is_stuck) {
             DrainState::Blocked
-        } else if steps.iter().any(|step| step.node == node.name) || snapshots.iter().any(has_copy) {
+        } else if steps.iter().any(|step| step.node == node.name)
+            || snapshots.iter().any(has_copy)
+            || !targets.is_empty()
+        {
             DrainState::Moving
         } else {
             DrainState::Finished
@@ -98,7 +103,7 @@ fn obstacles(node: &Node, steps: &[Step], snapshots: &[Snapshot], observed: &Obs
     let replicas = steps.iter().filter(|step| step.node == node.name);
     let replicas = replicas.filter_map(|step| match &step.action {
         EvacuationAction::Blocked(reason) | EvacuationAction::Kept(reason) => {
-            Some(format!("the replica of volume {} ({reason})", step.volume))
+            Some(format!("the replica of volume {}: {reason}", step.label))
         }
         EvacuationAction::Replace(..)
         | EvacuationAction::InProgress(_)

@@ -14,6 +14,7 @@ pub fn target(facts: &Facts<'_>) -> Target {
     let mut target = Target {
         name: spec.name.clone(),
         volume: facts.volume.name.clone(),
+        claim: facts.volume.claim(),
         protocol: spec.protocol,
         address: spec.address(),
         port: spec.protocol.port(),

@@ -77,11 +77,11 @@ pub struct NodeChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrainState {
-    /// Replicas or snapshots are being moved.
+    /// Replicas, snapshots or targets are being moved.
     Moving,
-    /// Something cannot be moved. The status has the reason.
+    /// Something cannot be moved. A dry run of the drain has the reason.
     Blocked,
-    /// The node holds no data.
+    /// The node holds no data, and its targets serve elsewhere.
     Finished,
 }
 

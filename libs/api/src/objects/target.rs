@@ -127,6 +127,9 @@ pub struct Target {
     pub name: String,
     /// Volume name.
     pub volume: String,
+    /// The Kubernetes claim of the volume, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// The protocol.
     pub protocol: TargetProtocol,
     /// The floating address, as `IP/PREFIX`.

@@ -79,7 +79,10 @@ async fn steps(
 
 fn describe_step(step: &evacuation::Step) -> String {
     let evacuation::Step {
-        volume, node, action, ..
+        label: volume,
+        node,
+        action,
+        ..
     } = step;
     match action {
         evacuation::EvacuationAction::Replace(_, to, pool) => {

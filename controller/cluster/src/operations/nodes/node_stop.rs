@@ -131,7 +131,7 @@ fn outage(
     evidence: &Evidence,
     observed: &Observations,
 ) -> Option<StopObstacle> {
-    let (name, row) = (&volume.name, &volume.row);
+    let (name, label, row) = (&volume.name, volume.label(), &volume.row);
     let obstacle = |message, remedy| Some(StopObstacle::new(format!("volume/{name}"), message, remedy));
     if let Some(node) = stopped.iter().find(|node| volume.user_attachment(node).is_some()) {
         if let Some(target) = &volume.target {
@@ -142,7 +142,7 @@ fn outage(
             ));
         }
         return obstacle(
-            format!("volume {name} is attached on {node}"),
+            format!("volume {label} is attached on {node}"),
             format!("move its workload, or detach it: storctl volume detach {name} --node {node}"),
         );
     }
@@ -186,7 +186,7 @@ fn outage(
         let objection = verdict::objection(volume, &stays, &goes, observed)?;
         return obstacle(
             format!(
-                "volume {name} would have no good replica: the {}",
+                "volume {label} would have no good replica: the {}",
                 objection.reason
             ),
             objection.remedy,
@@ -201,7 +201,7 @@ fn outage(
         format!("add a replica: storctl volume set {name} --replicas {}", min + 1)
     };
     obstacle(
-        format!("volume {name} would be unavailable: it needs {min} in sync, and {left} would remain"),
+        format!("volume {label} would be unavailable: it needs {min} in sync, and {left} would remain"),
         remedy,
     )
 }

@@ -78,13 +78,14 @@ fn blocked_drain_reports_what_blocks_it() {
     );
     let stuck = Step {
         volume: "db1".into(),
+        label: "shop/orders (db1)".into(),
         replica: ReplicaId(0),
         node: "s1".into(),
         action: EvacuationAction::Blocked("s3: is full".into()),
     };
     let both = obstacle(&cluster, &[stuck]).unwrap();
     assert!(
-        both.contains("the replica of volume db1 (s3: is full); snapshot db1@a"),
+        both.contains("the replica of volume shop/orders (db1): s3: is full; snapshot db1@a"),
         "{both}"
     );
 }
