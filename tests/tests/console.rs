@@ -11,9 +11,6 @@ fn run_script(name: &str) -> anyhow::Result<()> {
 }
 
 fn run_on(cluster: &cluster::Cluster, name: &str) -> anyhow::Result<()> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../controller/console/browser-tests")
-        .join(name);
     let link = wait::that(wait::LONG, "quickstart prints a login link", || {
         let welcome = cluster.quickstart_output();
         let link = welcome
@@ -21,14 +18,28 @@ fn run_on(cluster: &cluster::Cluster, name: &str) -> anyhow::Result<()> {
             .find(|word| word.contains("/ui/login?link="));
         Ok(link.map(ToOwned::to_owned).ok_or(welcome))
     })?;
+    let address = format!("127.0.0.1:{}", cluster.port("c1")?);
+    browse(cluster, &address, name, &[("STOR_TEST_LOGIN_LINK", &link)])
+}
+
+/// Runs a script against the controller at `address`, with the cluster's `admin.token`.
+pub(crate) fn browse(
+    cluster: &cluster::Cluster,
+    address: &str,
+    name: &str,
+    variables: &[(&str, &str)],
+) -> anyhow::Result<()> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../controller/console/browser-tests")
+        .join(name);
     let path = std::env::var("PATH")?;
     let status = Command::new("node")
         .arg(script)
         .env("PATH", format!("{}:{path}", cluster.program("").display()))
-        .env("STOR_URL", format!("https://127.0.0.1:{}", cluster.port("c1")?))
+        .env("STOR_URL", format!("https://{address}"))
         .env("STOR_TOKEN_FILE", cluster.dir().join("admin.token"))
         .env("STOR_TEST_DIRECTORY", cluster.dir())
-        .env("STOR_TEST_LOGIN_LINK", link)
+        .envs(variables.iter().copied())
         .status()
         .context("cannot run node; tests/install-tools installs it")?;
     ensure!(status.success(), "{name} failed");

@@ -195,7 +195,7 @@ fn describe(schedule: &Schedule, width: Option<usize>) -> String {
     }
     fields.field("Failed volumes", schedule.failed_volumes.to_string());
     let failures = table! { failure in &schedule.failures;
-        "VOLUME" left => failure.volume.clone(),
+        "VOLUME" left => stor_api::kubernetes::label(&failure.volume, failure.claim.as_deref()),
         "RUN" left => short_time(&failure.run),
         "REASON" left => failure.reason.clone(),
     };

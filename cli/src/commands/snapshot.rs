@@ -181,9 +181,11 @@ async fn create(context: &Context, names: &[Name], freeze: bool, if_exists: IfEx
                 .filter(|copy| copy.state == SnapshotCopyState::Present);
             let nodes: Vec<&str> = present.map(|copy| copy.node.as_str()).collect();
             format!(
-                "snapshot {}@{} created on {}{}\n",
-                snapshot.volume,
-                snapshot.name,
+                "snapshot {} created on {}{}\n",
+                stor_api::kubernetes::label(
+                    &format!("{}@{}", snapshot.volume, snapshot.name),
+                    snapshot.claim.as_deref()
+                ),
                 nodes.join(", "),
                 snapshot
                     .freeze

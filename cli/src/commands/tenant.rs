@@ -239,7 +239,7 @@ async fn describe(context: &Context, name: &str) -> Result<(), Failure> {
             ..Filter::default()
         };
         let owned = context.client.volumes(&filter).await?.into_iter();
-        volumes.extend(owned.map(|volume| (volume.name, volume.size_bytes)));
+        volumes.extend(owned.map(|volume| (volume.label(), volume.size_bytes)));
     }
     context
         .out

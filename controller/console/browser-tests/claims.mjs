@@ -25,10 +25,13 @@ function claimsLeadInStorctl() {
   for (const command of ["event list", `volume delete ${NAMES[1]} --snapshots --dry-run`]) {
     assert.ok(shell(`storctl ${command}`).includes(`${CLAIMS[1]} (`), command);
   }
+  assert.ok(shell("storctl event list").includes(`${CLAIMS[2]} (`), "the trash keeps the claim");
+  assert.ok(shell("storctl tenant describe kc1").includes(`${CLAIMS[0]} (`));
   assert.match(shell("storctl volume list --no-headers"), /^kc1.pvc/);
   assert.match(shell(`storctl volume attach ${NAMES[0]} --node k1 --transport socket`), new RegExp(`^volume ${CLAIMS[0]} \\(kc1`));
   assert.ok(shell("storctl node ok-to-stop k1 2>&1 || true").includes(`${CLAIMS[0]} (`));
   assert.ok(shell("storctl node drain s1 --dry-run").includes(`${CLAIMS[0]} (`));
+  assert.match(shell("storctl node drain s1 --no-wait && storctl node undrain s1 && storctl audit list"), / drain-node s1 .* undrain-node s1 /s);
 }
 
 function anEarlierVolumeLendsNoClaim() {
@@ -65,11 +68,15 @@ async function claimsLeadInLists(page) {
   await page.locator("tr", { hasText: CLAIMS[0] }).waitFor({ state: "detached" });
   await sees(page, "tr", CLAIMS[1]);
   // The volume of the last one is in the trash.
-  for (const [search, found] of [["redis", CLAIMS[1]], ["kc1.pvc", "3 volumes match"], ["shop/old", CLAIMS[2]]]) {
+  for (const [search, found] of [["redis", CLAIMS[1]], ["kc1.pvc", "3 volumes match"], ["shop/old", CLAIMS[2]], [CLAIMS[0], SNAPSHOT]]) {
     await page.goto(`/ui/backups/nas?volume=${search}`);
     await sees(page, "main", found);
     assert.ok((await page.locator("tbody tr").count()) <= 1);
+    assert.doesNotMatch(await page.innerText("main"), /invalid/i);
   }
+  await page.goto(`/ui/events?text=${CLAIMS[1]}`);
+  await sees(page, "tr", CLAIMS[1]);
+  assert.equal(await page.locator("tbody tr", { hasText: CLAIMS[0] }).count(), 0);
 }
 
 async function volumePages(page) {

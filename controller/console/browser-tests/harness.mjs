@@ -1,4 +1,4 @@
-// Shared by the browser tests. tests/tests/console.rs starts a quickstart cluster, and runs one test against it.
+// Shared by the browser tests. tests/tests/console.rs starts a cluster, and runs one test against it.
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { existsSync, readFileSync } from "node:fs";
@@ -29,7 +29,7 @@ export async function withBrowser(test) {
     page.on("pageerror", (error) => errors.push(error.message));
     page.on("dialog", (dialog) => errors.push(`dialog: ${dialog.message()}`));
     page.on("console", (line) => line.text().includes("Content Security Policy") && errors.push(line.text()));
-    page.on("request", (request) => ["127.0.0.1", "localhost"].includes(new URL(request.url()).hostname) || errors.push(request.url()));
+    page.on("request", (request) => [new URL(origin).hostname, "localhost"].includes(new URL(request.url()).hostname) || errors.push(request.url()));
     return page;
   };
   try {

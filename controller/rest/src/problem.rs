@@ -138,6 +138,9 @@ impl Failure {
 
     pub(super) fn not_found(kind: Kind, name: impl AsRef<str>) -> Self {
         let remedy = match kind {
+            Kind::Volume if name.as_ref().contains('/') => {
+                "give the volume's name, which `storctl volume list` shows beside its claim".to_owned()
+            }
             Kind::Node
             | Kind::Pool
             | Kind::Class

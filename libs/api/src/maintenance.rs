@@ -72,6 +72,9 @@ pub struct Rebalance {
 pub struct ReplicaMove {
     /// Volume name.
     pub volume: String,
+    /// The Kubernetes claim of the volume, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// Source node.
     pub from_node: String,
     /// Source pool.

@@ -100,6 +100,7 @@ pub(crate) fn check_writer_through_faults(
     let away = target.path().with_extension("away");
     fs::rename(target.path(), &away)?;
     cluster.wait_check("VOLUME_FILL_BLOCKED")?;
+    cluster.storctl_line("wait volume db2 --for state=degraded --timeout 30s")?;
     fs::rename(away, target.path())?;
     writer.wait_for(5)?;
 

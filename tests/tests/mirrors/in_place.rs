@@ -69,6 +69,7 @@ fn cancelled_restore_blocks_attaching_until_it_is_rolled_back_or_repeated() -> a
             site.run(site.client().send(calls::cancel_backup_job(&id)))?;
             let job = wait_for_job(site, &id, |job| job.state.is_finished())?;
             site.wait_check("RESTORE_INCOMPLETE")?;
+            site.storctl_exits("wait volume db1 --for state=healthy --timeout 1s", 7)?;
             ensure!(site.digest("db1")? != good, "the restore ended too soon");
             site.refuses_to_attach("db1", "restore")?;
             site.set_slow(false)?;

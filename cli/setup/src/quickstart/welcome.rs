@@ -185,7 +185,7 @@ fn first_suggestion(cluster_summary: &Summary) -> String {
             let mut names = (1..).map(|number| format!("db{number}"));
             let name = names.find(|name| !taken(name)).unwrap_or_default();
             format!(
-                "  # create a volume with two replicas and attach it on this machine\n  {storctl} volume \
+                "  # create a volume and attach it on this machine\n  {storctl} volume \
                  create {name} 1Gi && {storctl} volume attach {name} --node {CLIENT}\n"
             )
         }

@@ -174,12 +174,16 @@ pub(crate) async fn run(context: &Context, verb: BackupVerb) -> Result<(), Failu
         BackupVerb::Create(args) => create(context, &args).await,
         BackupVerb::List(args) => {
             let remote = select_remote(context, args.remote.as_deref()).await?;
+            let of_volume = args
+                .volume
+                .as_ref()
+                .map_or_default(|name| format!(" of a volume named {name}"));
+            let empty = format!("no backups{of_volume} found in remote {remote}");
             let filter = Filter {
                 node: None,
                 volume: args.volume,
                 tenant: args.tenant,
             };
-            let empty = format!("no backups found in remote {remote}");
             let backups = if args.deleted {
                 client.deleted_backups(&remote, &filter).await?
             } else {
@@ -305,6 +309,7 @@ async fn create(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
     .await?;
     context.out.created(existing, &backup, |backup| {
         let [read, uploaded] = [backup.read_bytes, backup.uploaded_bytes].map(size::format);
+        let name = stor_api::kubernetes::label(&name.to_string(), job.claim.as_deref());
         format!("backup {name} created in remote {remote}: {read} read, {uploaded} uploaded\n")
     })
 }

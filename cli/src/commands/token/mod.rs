@@ -229,7 +229,7 @@ fn audit_table(entries: &[Audited]) -> Table {
         "TIME" left => short_time(&entry.time),
         "ACTOR" left => entry.who.clone(),
         "FROM" left => entry.origin.clone(),
-        "CHANGE" left => entry.change.clone(),
+        "CHANGE" left => entry.change_name(),
         "OUTCOME" left => entry.outcome.clone(),
         "REQUEST" left => entry.request.clone(),
     }

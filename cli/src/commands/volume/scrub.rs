@@ -157,10 +157,10 @@ fn format_extents(count: u32) -> String {
 
 fn render_status(volume: &Volume) -> String {
     match &volume.scrub {
-        None => format!("volume {} has never been scrubbed\n", volume.name),
+        None => format!("volume {} has never been scrubbed\n", volume.label()),
         Some(scrub) => format!(
             "scrub of volume {}: {}\n",
-            volume.name,
+            volume.label(),
             summary(scrub, &volume.checksums)
         ),
     }

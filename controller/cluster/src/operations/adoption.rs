@@ -149,13 +149,13 @@ fn draft_newer(name: &str, planned: AdoptionPlan, options: Options) -> Result<Dr
     if !risks.is_empty() && !options.force && !options.dry_run {
         return Err(OperationError::coded(
             "catalogue-behind",
-            format!("cannot adopt volume {name}: not all nodes that may hold newer data have reported"),
+            format!("cannot adopt volume {name}: a replica that was not found may hold newer data"),
             format!(
                 "Newer data may exist in locations that could not be checked: {}.",
                 risks.join("; ")
             ),
-            "bring those nodes and their pools online and retry, or use --force to adopt without them \
-             (writes stored only there are lost)",
+            "bring all nodes and their pools online and retry, or use --force to adopt without them: writes \
+             stored only there are lost, but none if you removed those replicas yourself",
         ));
     }
     steps.extend(risks.iter().map(|risk| {

@@ -16,7 +16,8 @@ pub fn differences(object: &str, old: &impl Serialize, new: &impl Serialize) -> 
     let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
     let step = |key: &String| {
         let [from, to] = [&old, &new].map(|settings| settings.get(key).map_or("unset", String::as_str));
-        (from != to).then(|| format!("change {key} from {from} to {to} in {object}"))
+        let words = key.replace('_', " ");
+        (from != to).then(|| format!("change {words} from {from} to {to} in {object}"))
     };
     keys.into_iter().filter_map(step).collect()
 }

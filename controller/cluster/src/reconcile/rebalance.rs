@@ -130,6 +130,7 @@ mod tests {
         let one = |n: &u128| Move {
             volume: VolumeId(uuid::Uuid::from_u128(*n)),
             name: format!("v{n}"),
+            claim: None,
             replica: ReplicaId(0),
             from: Default::default(),
             to: Default::default(),

@@ -167,17 +167,16 @@ pub async fn events(view: &mut ReadView, rows: &[event::Event]) -> Result<Vec<Ev
     for (event, row) in events.iter_mut().zip(rows) {
         if let Some(name) = volume_of(&event.object) {
             if !claims.contains_key(name) {
-                let volume = volume::volume_named(view.rows(), name).await?;
-                claims.insert(
-                    name.to_owned(),
-                    volume.and_then(|volume| Some((volume.claim()?, volume.created))),
-                );
+                let mut volumes = volume::volumes_matching(view.rows(), VolumeFilter::InTrash(name)).await?;
+                volumes.extend(volume::volume_named(view.rows(), name).await?);
+                let since = volumes.iter().map(|one| (one.created.clone(), one.claim()));
+                claims.insert(name.to_owned(), BTreeMap::from_iter(since));
             }
-            // An event has only the name, which an earlier volume may have had.
-            let known = claims.get(name).cloned().flatten();
-            event.claim = known
-                .filter(|(_, created)| *created <= row.time)
-                .map(|(claim, _)| claim);
+            // An event has only the name, which several volumes may have had.
+            let holder = claims
+                .get(name)
+                .and_then(|all| all.range(..=&row.time).next_back());
+            event.claim = holder.and_then(|(_, claim)| claim.clone());
         }
     }
     Ok(events)

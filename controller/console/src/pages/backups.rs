@@ -7,6 +7,7 @@ use axum::extract::{Path, State};
 use axum::response::{IntoResponse as _, Response};
 use maud::{Markup, html};
 use stor_api::kubernetes::{claim, label};
+use stor_api::name;
 use stor_api::objects::{Backup, BackupJob, CATALOGUE_VOLUME, Remote, Schedule, Volume};
 use stor_api::reads::{self, Filter};
 use stor_api::size;
@@ -95,7 +96,7 @@ pub(super) fn job_table(session: &Session, mut jobs: Vec<BackupJob>) -> Markup {
             badge(&job.state_name()),
             html! {
                 @if is_active && job.total_bytes > 0 { (widgets::progress(u8::try_from(percent).unwrap_or(100).into())) }
-                @if let Some(pace) = job.pace { span.muted { (pace.to_string()) " " } }
+                @if let Some(pace) = job.pace { span.muted { " " (pace.to_string()) " " } }
                 @if !is_active && job.uploaded_bytes > 0 { span.muted { (bytes(job.uploaded_bytes)) " uploaded " } }
                 @else if !is_active && job.downloaded_bytes > 0 { span.muted { (bytes(job.downloaded_bytes)) " downloaded " } }
                 @if let Some(reason) = &job.reason { (widgets::sentence(reason)) }
@@ -202,7 +203,12 @@ async fn volumes_like(
 /// search is for a part of a name or a claim.
 async fn backup_page(console: &Console, session: &Session, remote: &str) -> api::Result<Markup> {
     let search = session.query.get("volume");
-    let (is_empty, exact) = backups_of(session, remote, search).await?;
+    let (is_empty, exact) =
+        if search.is_empty() || name::check(name::Kind::Volume, search).is_ok() || search.starts_with('_') {
+            backups_of(session, remote, search).await?
+        } else {
+            (true, html! { p.muted { "No volume of this cluster matches." } })
+        };
     if !is_empty || search.is_empty() {
         return Ok(exact);
     }

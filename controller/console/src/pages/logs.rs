@@ -1,5 +1,6 @@
 //! The event log and the audit log, newest first.
 
+use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
 use stor_api::calls::Call;
@@ -8,6 +9,7 @@ use stor_api::reads;
 
 use crate::api::{self, encode};
 use crate::session::Session;
+use crate::state::Console;
 use crate::widgets::{self, text};
 
 const PAGE_SIZE: usize = 100;
@@ -85,10 +87,27 @@ pub(super) fn pager(session: &Session, next: Option<&String>, [to_first, to_next
     } }
 }
 
-pub(crate) async fn events(session: Session) -> Response {
-    let object = session.query.get("object");
-    let filters = ["object", "severity", "text", "since", "until"];
-    let page = page_of(&session, reads::event_log(), &filters);
+pub(crate) async fn events(State(console): State<Console>, session: Session) -> Response {
+    let (object, search) = (session.query.get("object"), session.query.get("text"));
+    // The rows show claims, but the log has only the names of volumes.
+    let volumes = if search.contains('/') {
+        console
+            .volumes
+            .get(&session.api, session.identity.tenant.as_ref(), false)
+            .await
+            .ok()
+    } else {
+        None
+    };
+    let claimed = volumes
+        .as_ref()
+        .and_then(|all| all.iter().find(|one| one.claim.as_deref() == Some(search)));
+    let page = page_of(
+        &session,
+        reads::event_log(),
+        &["object", "severity", "since", "until"],
+    );
+    let page = page.query("text", claimed.map_or(search, |volume| &volume.name));
     let entries = session.api.send(page).await.map(|page| {
         html! {
             (widgets::events(&page.items, "No events match."))
@@ -110,7 +129,7 @@ pub(crate) async fn audit(session: Session) -> Response {
     let page = page_of(&session, reads::audit(), &["text", "since", "until"]);
     let entries = session.api.send(page).await.map(|page| {
         let rows = page.items.iter().map(|entry| {
-            [widgets::time(&entry.time), text(&entry.who), text(&entry.origin), text(&entry.change), text(&entry.outcome), html! { code { (text(&entry.request)) } }]
+            [widgets::time(&entry.time), text(&entry.who), text(&entry.origin), text(entry.change_name()), text(&entry.outcome), html! { code { (text(&entry.request)) } }]
         });
         html! {
             (widgets::table(["Time", "Actor", "From", "Change", "Outcome", "Request"], rows, "No changes match."))

@@ -39,7 +39,7 @@ async fn rebalance(session: &Session) -> api::Result<Markup> {
     let moves = || moving.iter().chain(&planned);
     let rows = moves().take(MAX_ROWS).enumerate().map(|(index, one)| {
         [
-            link("volume", &one.volume),
+            widgets::volume(&one.volume, one.claim.as_deref()),
             text(if index < moving.len() { "moving" } else { "planned" }),
             html! { (link("node", &one.from_node)) " " (text(&one.from_pool)) },
             html! { (link("node", &one.to_node)) " " (text(&one.to_pool)) },

@@ -33,7 +33,8 @@ fn next_run(schedule: &Schedule) -> Markup {
 pub(super) fn table(session: &Session, schedules: &[Schedule], empty: &str) -> Markup {
     let rows = schedules.iter().map(|schedule| {
         let failure = schedule.failures.first();
-        let failure = failure.map(|one| format!("{}: {}", one.volume, one.reason));
+        let failure =
+            failure.map(|one| format!("{}: {}", one.claim.as_ref().unwrap_or(&one.volume), one.reason));
         let reason = optional(failure.as_ref().or(schedule.missed.as_ref()));
         [
             link("schedule", &schedule.name),
@@ -109,7 +110,7 @@ fn details(session: &Session, schedule: &Schedule) -> Markup {
     let failures = schedule.failures.iter().map(|one| {
         [
             widgets::time(&one.run),
-            text(&one.volume),
+            widgets::known_as(&one.volume, one.claim.as_deref()),
             widgets::sentence(&one.reason),
         ]
     });

@@ -46,6 +46,15 @@ pub(super) fn status(row: &Volume, observed: &Observations) -> Option<Fill> {
     })
 }
 
+/// The error that keeps a volume from filling. The wait for its turn is none.
+pub(super) fn obstacle<'a>(row: &Volume, observed: &'a Observations) -> Option<&'a str> {
+    let mut reports = observed
+        .backup_job(row.fill.as_ref()?.job)
+        .map(|(_, status)| status);
+    let failed = reports.find(|status| !status.error.is_empty() && !status.awaits_turn)?;
+    Some(&failed.error)
+}
+
 /// The IDs of the sources from which replicas fill although the volume has no job for that.
 pub fn lost_sources<'a>(row: &'a Volume, observed: &'a Observations) -> impl Iterator<Item = &'a String> {
     let members = row
@@ -79,11 +88,8 @@ pub(super) fn health(row: &Volume, observed: &Observations) -> Option<Check> {
         ));
     }
     let fill = status(row, observed).filter(|_| row.phase == VolumePhase::Available && !row.is_hidden())?;
-    let is_waiting = observed
-        .backup_job(row.fill.as_ref()?.job)
-        .any(|(_, status)| !status.error.is_empty() && !status.awaits_turn);
-    match &fill.reason {
-        Some(reason) if is_waiting => {
+    match obstacle(row, observed) {
+        Some(reason) => {
             let message = format!(
                 "volume {name} cannot get all its data from {}: {reason}",
                 fill.source
@@ -103,9 +109,9 @@ pub(super) fn health(row: &Volume, observed: &Observations) -> Option<Check> {
                 &remedy,
             ))
         }
-        _ if row.view_ends.is_some() => None,
-        reason => {
-            let state = reason.clone().unwrap_or_else(|| fill.to_string());
+        None if row.view_ends.is_some() => None,
+        None => {
+            let state = fill.reason.clone().unwrap_or_else(|| fill.to_string());
             let message = format!("volume {name} still depends on {}: {state}", fill.source);
             let remedy = format!(
                 "keep that source until the job has ended: storctl backup jobs {} --watch",

@@ -114,7 +114,14 @@ pub(super) fn checks(schedules: &[Schedule]) -> Vec<Check> {
                 remedy,
             ));
         };
-        if let Some(ScheduleFailure { volume, reason, .. }) = schedule.failures.first() {
+        if let Some(ScheduleFailure {
+            volume,
+            claim,
+            reason,
+            ..
+        }) = schedule.failures.first()
+        {
+            let label = stor_api::kubernetes::label(volume, claim.as_deref());
             let others = match schedule.failed_volumes.saturating_sub(1) {
                 0 => String::new(),
                 more => format!(" and {more} more"),
@@ -122,11 +129,11 @@ pub(super) fn checks(schedules: &[Schedule]) -> Vec<Check> {
             let (failed, now) = match &schedule.remote {
                 Some(_) if schedule.target.catalogue => ("back up the catalogue".to_owned(), String::new()),
                 Some(remote) => (
-                    format!("back up volume {volume}"),
+                    format!("back up volume {label}"),
                     format!(" or make the backup now: storctl backup create {volume} --remote {remote}"),
                 ),
                 None => (
-                    format!("take a snapshot of volume {volume}"),
+                    format!("take a snapshot of volume {label}"),
                     format!(" or take the snapshot now: storctl snapshot create {volume}"),
                 ),
             };

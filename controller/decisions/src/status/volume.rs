@@ -88,7 +88,7 @@ pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
         last_backup: None,
         schedules: Vec::new(),
         standby: row.standby,
-        restore_incomplete: !row.standby && row.restore.is_some(),
+        restore_incomplete: is_restore_incomplete(row),
         restore_snapshot: row
             .restore
             .as_ref()
@@ -109,6 +109,11 @@ pub fn volume(row: &volume::Volume, observed: &Observations) -> Volume {
         former_names: row.former_names.clone(),
         overwritten: row.overwritten.iter().map(super::trash::overwritten).collect(),
     }
+}
+
+/// A standby is restored into with each update, and has its snapshot meanwhile.
+fn is_restore_incomplete(row: &volume::Volume) -> bool {
+    !row.standby && row.restore.is_some()
 }
 
 /// Builds the scrub status from the catalogue's record and the progress that the engine reports.
@@ -385,7 +390,17 @@ fn replica_health(
         .iter()
         .all(|replica| replica.state == ReplicaState::InSync)
     {
-        return (VolumeState::Healthy, String::new());
+        // Replicas that agree can still lack the data.
+        return match super::fill::obstacle(row, observed) {
+            Some(reason) => (
+                VolumeState::Degraded,
+                format!("it cannot get all its data: {reason}"),
+            ),
+            None if is_restore_incomplete(row) => {
+                (VolumeState::Degraded, "it is only partly restored".to_owned())
+            }
+            None => (VolumeState::Healthy, String::new()),
+        };
     }
     (VolumeState::Degraded, describe_not_in(ReplicaState::InSync))
 }

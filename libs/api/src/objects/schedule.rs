@@ -292,6 +292,9 @@ pub enum ScheduleState {
 pub struct ScheduleFailure {
     /// Volume name.
     pub volume: String,
+    /// The Kubernetes claim of the volume, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// Planned time of the run.
     pub run: String,
     /// Why the snapshot failed.
@@ -301,6 +304,11 @@ pub struct ScheduleFailure {
 impl ScheduleFailure {
     /// The failure of `volume` in the run that was planned for the time `run`.
     pub fn new(volume: String, run: String, reason: String) -> Self {
-        Self { volume, run, reason }
+        Self {
+            volume,
+            claim: None,
+            run,
+            reason,
+        }
     }
 }

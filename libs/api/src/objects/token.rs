@@ -126,6 +126,18 @@ pub struct Audited {
     pub outcome: String,
 }
 
+impl Audited {
+    /// The change as people read it. One stored action begins and ends the evacuation of a node.
+    pub fn change_name(&self) -> String {
+        let path = self.request.split('?').next().unwrap_or_default();
+        match (self.change.strip_prefix("empty-node "), path.rsplit('/').next()) {
+            (Some(node), Some(verb @ ("drain" | "undrain"))) => format!("{verb}-node {node}"),
+            (Some(node), Some("lost")) => format!("declare-node-lost {node}"),
+            _ => self.change.clone(),
+        }
+    }
+}
+
 /// The caller of a request, as the API sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Identity {

@@ -16,6 +16,10 @@ pub fn summary<'a>(conn: &'a mut SqliteConnection, row: &'a schedule::Schedule) 
     Box::pin(async move {
         let failures = schedule::failures(conn, row.id, MAX_LISTED_FAILURES).await?;
         let mut summary = status::schedule(row, &failures, Timestamp::now());
+        for failure in &mut summary.failures {
+            let volume = stor_catalogue::volume::volume_named(conn, &failure.volume).await?;
+            failure.claim = volume.and_then(|volume| volume.claim());
+        }
         // A run without volumes must not interrupt the warning.
         if !row.spec.paused && failures.is_empty() && schedule::matches_nothing(conn, row).await? {
             summary.state = ScheduleState::Empty;

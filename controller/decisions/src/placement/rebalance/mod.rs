@@ -30,6 +30,8 @@ pub struct Move {
     pub volume: VolumeId,
     /// The volume name.
     pub name: String,
+    /// The volume's claim.
+    pub claim: Option<String>,
     /// The replica that is replaced.
     pub replica: ReplicaId,
     /// The node and pool of the old replica.
@@ -264,6 +266,7 @@ fn describe(volume: &Volume, replica: ReplicaId, to: (String, String), footprint
     Move {
         volume: volume.row.volume,
         name: volume.name.clone(),
+        claim: volume.claim(),
         replica,
         from: location(volume, replica),
         to,

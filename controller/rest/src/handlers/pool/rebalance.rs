@@ -83,6 +83,7 @@ async fn describe(view: &mut ReadView, plan: Plan) -> Result<Rebalance, Failure>
 fn to_api(one: Move) -> ReplicaMove {
     ReplicaMove {
         volume: one.name,
+        claim: one.claim,
         from_node: one.from.0,
         from_pool: one.from.1,
         to_node: one.to.0,
@@ -94,7 +95,7 @@ fn to_api(one: Move) -> ReplicaMove {
 fn step(one: &ReplicaMove) -> String {
     format!(
         "move the replica of volume {} ({}) from {} (pool {}) to {} (pool {})",
-        one.volume,
+        stor_api::kubernetes::label(&one.volume, one.claim.as_deref()),
         size::format(one.bytes),
         one.from_node,
         one.from_pool,
