@@ -404,6 +404,8 @@ fn stored(state: &mut State, blocks: Range<u64>, result: Option<Result<(), DiskE
     {
         state.damaged.clear_range(blocks.clone());
         missing.clear_range(blocks);
+        // This node's last error says nothing about a replica that another node supplies.
+        state.done.advanced_at = Instant::now();
     }
 }
 
