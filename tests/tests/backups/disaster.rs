@@ -93,6 +93,38 @@ fn recover(target: &Target) -> anyhow::Result<()> {
 }
 
 #[test]
+fn default_volume_is_restored_while_one_of_three_nodes_is_down() -> anyhow::Result<()> {
+    let target = Target::directory()?;
+    cluster::with(|cluster| {
+        target.add_to(cluster)?;
+        cluster.storctl_line("volume create db1 8Mi")?;
+        back_up(cluster, "db1@b")?;
+        let check_copies = |suffix: &str, replicas: usize| {
+            for (name, command) in [
+                ("backup", "backup restore db1@b --as"),
+                ("snapshot", "snapshot restore db1@b"),
+            ] {
+                let name = format!("{name}-{suffix}");
+                cluster.storctl_line(&format!("{command} {name}"))?;
+                let copy = Volume::of(cluster, &name).get()?;
+                ensure!(copy.replicas.len() == replicas, "{copy:?}");
+            }
+            Ok(())
+        };
+        check_copies("whole", 3)?;
+        cluster.kill(&["s3"])?;
+        cluster.storctl_line("wait node s3 --for state=offline")?;
+        check_copies("reduced", 2)?;
+        // A count that was asked for is not reduced.
+        cluster.storctl_exits("backup restore db1@b --as three --replicas 3", 1)?;
+        cluster.start_again(&["s3"])?;
+        cluster
+            .storctl_line("backup restore db1@b --as backup-reduced --if-exists keep")
+            .map(drop)
+    })
+}
+
+#[test]
 fn unusable_remotes_are_refused_with_their_cause() -> anyhow::Result<()> {
     let Some(target) = Target::s3()? else {
         return Ok(());

@@ -16,16 +16,19 @@ use crate::observed::Observations;
 /// and otherwise two. With three, flushed data survives a dead disk during the reboot of another node.
 pub fn default_replicas(spec: &PlacementSpec, nodes: &[Node]) -> u8 {
     let three = PlacementSpec {
-        replicas: 3,
+        replicas: MOST_BY_DEFAULT.into(),
         ..spec.clone()
     };
     if super::place(&three, nodes).is_ok() {
-        3
+        MOST_BY_DEFAULT
     } else {
         FEWEST_BY_DEFAULT
     }
 }
 
+/// A copy of a volume with this many replicas gets the default too. Otherwise nothing could be restored in a cluster of three
+/// nodes while one is down, or at a second site with two.
+pub const MOST_BY_DEFAULT: u8 = 3;
 const FEWEST_BY_DEFAULT: u8 = 2;
 
 /// The nodes that are available for placement. Tenant nodes are left out, because they never hold replicas.

@@ -24,7 +24,7 @@ mod tests;
 pub use add_replica::{ReplicaConstraints, place_additional, reserve, single_placement};
 pub use class_change::{Step, add_planned_replica, plan_class_change};
 pub use from_snapshot::{InitialReplica, place_by_transfer, place_from_snapshot};
-pub use inventory::{default_replicas, nodes, outdated_rules, placement_spec};
+pub use inventory::{MOST_BY_DEFAULT, default_replicas, nodes, outdated_rules, placement_spec};
 pub use moves::{finished_moves, redirect_move};
 pub use replica_count::{plan_replica_count, staying_replicas};
 

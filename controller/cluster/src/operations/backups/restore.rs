@@ -9,8 +9,9 @@ use stor_backup::job::Task;
 use stor_backup::{Query, Record};
 use stor_catalogue::Action;
 use stor_catalogue::backup::{self, BackupRestore};
-use stor_catalogue::volume::{NewVolume, StoredVolumeSpec};
+use stor_catalogue::volume::{self, NewVolume, StoredVolumeSpec};
 use stor_decisions::drbd_device;
+use stor_decisions::placement::MOST_BY_DEFAULT;
 use stor_replication::volume_row::MAX_REPLICAS;
 
 use super::backup::{Address, Queued, find_record, is_in_trash, new_job};
@@ -227,7 +228,12 @@ pub(in crate::operations) async fn volume_for<'a>(
     let requested = spec.class.as_deref();
     let properties = copies::inherit(&mut view, copied, (&spec.name, requested), &mut stored).await?;
     if stored.class.is_none() && requested.is_none() && (1..=MAX_REPLICAS).contains(&source.replicas.into()) {
-        stored.replicas.get_or_insert(source.replicas);
+        // A repeated request must match its volume, whichever way that got its count.
+        let existing = volume::volume_named(view.rows(), &spec.name).await?;
+        let has_count = existing.is_some_and(|volume| volume.spec.replicas == Some(source.replicas));
+        if source.replicas != MOST_BY_DEFAULT || has_count {
+            stored.replicas.get_or_insert(source.replicas);
+        }
     }
     let needs = Needs {
         checksums,

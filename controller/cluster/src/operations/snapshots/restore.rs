@@ -303,10 +303,13 @@ async fn placement_rules(
     let mut rules = placement::placement_spec(spec, class.as_ref());
     if spec.replicas.is_none() && class.is_none() {
         let lasting = source.map(Volume::lasting_replicas).filter(|count| *count > 0);
-        rules.replicas = if copies::inherits_nothing(request.class.as_deref()) {
+        let inherited = lasting.unwrap_or(fallback);
+        let was_default = inherited == usize::from(placement::MOST_BY_DEFAULT)
+            && source.is_none_or(|volume| volume.spec.replicas.is_none());
+        rules.replicas = if was_default || copies::inherits_nothing(request.class.as_deref()) {
             placement::default_replicas(&rules, &inventory_without_trash(view).await?).into()
         } else {
-            lasting.unwrap_or(fallback)
+            inherited
         };
     }
     Ok(rules)
