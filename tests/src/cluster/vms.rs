@@ -9,21 +9,21 @@ use super::{CONTROLLERS, Cluster};
 use crate::network::PEER_PORT;
 use crate::vm::{self, Kernel, Setup, Share, Vm};
 
-/// The image is sparse. It has room for a pool.
-const STATE_DISK_BYTES: u64 = 512 << 20;
+/// An image is sparse. It has room for a pool.
+const DISK_BYTES: u64 = 512 << 20;
 
 impl Cluster {
     /// Boots a VM on the cluster's network. It shares [`Cluster::scratch`] under the same path, and its
-    /// `/var/lib/stor` is a disk that the next VM of this name inherits.
+    /// `/var/lib/stor` is a disk that the next VM of this name inherits. So are the blank `/dev/ubdb` to `/dev/ubdd`.
     pub fn boot(&self, name: &str, kernel: Kernel) -> anyhow::Result<Vm> {
-        let disk = self.root.join(format!("{name}.img"));
-        let is_new = !disk.exists();
-        if is_new {
-            vm::disk(&disk, STATE_DISK_BYTES)?;
+        let disks = ["a", "b", "c", "d"].map(|letter| self.root.join(format!("{name}-{letter}.img")));
+        let is_new = !disks.iter().all(|disk| disk.exists());
+        for disk in disks.iter().filter(|_| is_new) {
+            vm::disk(disk, DISK_BYTES)?;
         }
         let setup = Setup {
             kernel,
-            disks: vec![disk],
+            disks: disks.into(),
             shares: vec![Share {
                 host: self.scratch(),
                 guest: self.scratch(),

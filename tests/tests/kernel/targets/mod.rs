@@ -2,6 +2,7 @@
 
 mod by_hand;
 mod conformance;
+mod console;
 mod failover;
 mod initiator;
 mod lifecycle;
