@@ -163,21 +163,28 @@ pub fn nodes<'a>(
 /// Builds the API objects of events, with the claims of their volumes.
 pub async fn events(view: &mut ReadView, rows: &[event::Event]) -> Result<Vec<Event>, OperationError> {
     let mut events: Vec<Event> = rows.iter().map(status::event).collect();
+    // An event has only a name, which several volumes may have had. These are their claims, by creation time.
     let mut claims = BTreeMap::new();
     for (event, row) in events.iter_mut().zip(rows) {
-        if let Some(name) = volume_of(&event.object) {
-            if !claims.contains_key(name) {
-                let mut volumes = volume::volumes_matching(view.rows(), VolumeFilter::InTrash(name)).await?;
-                volumes.extend(volume::volume_named(view.rows(), name).await?);
-                let since = volumes.iter().map(|one| (one.created.clone(), one.claim()));
-                claims.insert(name.to_owned(), BTreeMap::from_iter(since));
+        let Some(name) = volume_of(&event.object) else {
+            continue;
+        };
+        if !claims.contains_key(name) {
+            let mut volumes = Vec::from_iter(volume::volume_named(view.rows(), name).await?);
+            let predates = |one: &event::Event| {
+                volume_of(&one.object) == Some(name) && volumes.iter().all(|volume| one.time < volume.created)
+            };
+            // This reads the whole trash, so it is left out where the present volume explains every event.
+            if rows.iter().any(predates) {
+                volumes.extend(volume::volumes_matching(view.rows(), VolumeFilter::InTrash(name)).await?);
             }
-            // An event has only the name, which several volumes may have had.
-            let holder = claims
-                .get(name)
-                .and_then(|all| all.range(..=&row.time).next_back());
-            event.claim = holder.and_then(|(_, claim)| claim.clone());
+            let since = volumes.iter().map(|one| (one.created.clone(), one.claim()));
+            claims.insert(name.to_owned(), BTreeMap::from_iter(since));
         }
+        let holder = claims
+            .get(name)
+            .and_then(|all| all.range(..=&row.time).next_back());
+        event.claim = holder.and_then(|(_, claim)| claim.clone());
     }
     Ok(events)
 }

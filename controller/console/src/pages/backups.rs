@@ -204,7 +204,8 @@ async fn volumes_like(
 async fn backup_page(console: &Console, session: &Session, remote: &str) -> api::Result<Markup> {
     let search = session.query.get("volume");
     let (is_empty, exact) =
-        if search.is_empty() || name::check(name::Kind::Volume, search).is_ok() || search.starts_with('_') {
+        if search.is_empty() || name::check(name::Kind::Volume, search).is_ok() || search == CATALOGUE_VOLUME
+        {
             backups_of(session, remote, search).await?
         } else {
             (true, html! { p.muted { "No volume of this cluster matches." } })
