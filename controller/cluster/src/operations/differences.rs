@@ -60,7 +60,7 @@ mod tests {
             [
                 "change ceiling iops from unset to 5 in tenant a",
                 "change pools from x,y to unset in tenant a",
-                "change quota_bytes from 1.0 GiB to unset in tenant a",
+                "change quota bytes from 1.0 GiB to unset in tenant a",
             ]
         );
     }
