@@ -9,7 +9,7 @@ use serde_json::Value;
 use stor_api::objects::SCHEDULE_PROPERTY;
 use stor_client::settings::{Kind, Setting, Values};
 
-/// Objects by kind and [`Object::id`].
+/// Objects by kind and [`Values::id`].
 pub(super) type Objects = BTreeMap<(Kind, String), Object>;
 
 /// An object in a file or in the cluster.

@@ -38,7 +38,7 @@ pub(crate) struct ImportArgs {
     #[arg(value_parser = parse::volume_name)]
     name: String,
     /// Image file or block device, which may be compressed with gzip, xz or zstd; `-` reads standard input, and
-    /// nbd://HOST[:PORT][/EXPORT] is read by the storage nodes
+    /// `nbd://HOST[:PORT][/EXPORT]` is read by the storage nodes
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
     /// Size of the volume, which a pipe must fill; without it, a pipe is first copied to a temporary file

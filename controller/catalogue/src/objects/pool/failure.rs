@@ -201,14 +201,14 @@ impl Apply<'_> {
         Ok(since.flatten().is_some())
     }
 
-    /// Whether the replica was on storage that has been replaced. Never true before [`FAULT_RECOVERY`].
+    /// Whether the replica was on storage that has been replaced.
     pub(crate) async fn replica_is_lost(&mut self, volume: &Volume, replica: ReplicaId) -> ApplyResult<bool> {
         Ok(query(REPLICA_IS_LOST, (volume.row.volume, replica))
             .value(self.conn)
             .await?)
     }
 
-    /// Whether the replica is lost or in a failed pool. Never true before [`FAULT_RECOVERY`].
+    /// Whether the replica is lost or in a failed pool.
     pub(crate) async fn replica_has_failed(
         &mut self,
         volume: &Volume,

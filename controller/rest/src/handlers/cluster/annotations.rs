@@ -86,7 +86,7 @@ pub(in crate::handlers) struct AnnotationSpec {
     revision: u64,
 }
 
-/// An [`Annotation`] whose value stays text, because a tree of it takes many times the memory.
+/// An [`stor_api::objects::Annotation`] whose value stays text, because a tree of it takes many times the memory.
 #[derive(Serialize)]
 struct RawAnnotation {
     kind: AnnotationKind,
