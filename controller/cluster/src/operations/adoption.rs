@@ -149,11 +149,8 @@ fn draft_newer(name: &str, planned: AdoptionPlan, options: Options) -> Result<Dr
     if !risks.is_empty() && !options.force && !options.dry_run {
         return Err(OperationError::coded(
             "catalogue-behind",
-            format!("cannot adopt volume {name}: a replica that was not found may hold newer data"),
-            format!(
-                "Newer data may exist in locations that could not be checked: {}.",
-                risks.join("; ")
-            ),
+            format!("cannot adopt volume {name}: another replica may hold newer data"),
+            format!("Writes may be lost: {}.", risks.join("; ")),
             "bring all nodes and their pools online and retry, or use --force to adopt without them: writes \
              stored only there are lost, but none if you removed those replicas yourself",
         ));
