@@ -127,6 +127,8 @@ pub(super) struct RequestGenerator {
     schemas: Value,
     /// Generate only dry runs, which must change nothing.
     dry_run: bool,
+    /// The current request has plausible values and few options, so that large bodies are valid too.
+    is_plain: bool,
 }
 
 impl RequestGenerator {
@@ -137,10 +139,16 @@ impl RequestGenerator {
             operations,
             schemas,
             dry_run,
+            is_plain: false,
         }
     }
 
+    fn deviates(&mut self, once_in: u64) -> bool {
+        !self.is_plain && self.random.once_in(once_in)
+    }
+
     pub(super) fn request(&mut self) -> Request {
+        self.is_plain = self.random.once_in(3);
         let mut operation = self.random.one_of(&self.operations).clone();
         // Prefer changes: there are fewer of them, and they have more ways to fail.
         if operation.method == "GET" {
@@ -154,11 +162,11 @@ impl RequestGenerator {
                 .map(|name| self.name(name.trim_end_matches('}')));
             path.push_str(&name.unwrap_or_else(|| part.to_owned()));
         }
-        if self.random.once_in(20) {
+        if self.deviates(20) {
             path = format!("{path}/{}", self.name(""));
         }
         let mut query = self.query(&operation);
-        let method = if self.random.once_in(20) {
+        let method = if self.deviates(20) {
             (*self
                 .random
                 .one_of(&["PUT", "PATCH", "OPTIONS", "BREW", "DELETE", "POST", "HEAD"]))
@@ -175,7 +183,7 @@ impl RequestGenerator {
         }
         let body = match &operation.body {
             Some(schema) => self.body(&schema.clone()),
-            None if self.random.once_in(8) => self.bytes(),
+            None if self.deviates(8) => self.bytes(),
             None => Vec::new(),
         };
         let tags = ["*", "\"1\"", "\"2\"", "3", "x", "99999999999999999999", "\"\""];
@@ -184,13 +192,13 @@ impl RequestGenerator {
             method,
             path,
             body,
-            if_match: self.random.once_in(8).then(|| *self.random.one_of(&tags)),
+            if_match: self.deviates(8).then(|| *self.random.one_of(&tags)),
         }
     }
 
     fn name(&mut self, field: &str) -> String {
         let plausible = plausible_values(field);
-        if !plausible.is_empty() && !self.random.once_in(8) {
+        if !plausible.is_empty() && !self.deviates(8) {
             return (*self.random.one_of(plausible)).to_owned();
         }
         if self.random.once_in(30) {
@@ -202,7 +210,7 @@ impl RequestGenerator {
     fn query(&mut self, operation: &Operation) -> Vec<String> {
         let mut query = Vec::new();
         for name in &operation.query {
-            if self.random.once_in(6) {
+            if self.deviates(6) {
                 let values = [
                     "",
                     "=",
@@ -217,7 +225,7 @@ impl RequestGenerator {
                 query.push(format!("{name}{}", self.random.one_of(&values)));
             }
         }
-        if self.random.once_in(20) {
+        if self.deviates(20) {
             query.push(
                 (*self
                     .random
@@ -236,6 +244,7 @@ impl RequestGenerator {
 
     fn body(&mut self, schema: &Value) -> Vec<u8> {
         match self.random.below(12) {
+            _ if self.is_plain => self.value_for_schema("", schema, 4).into_bytes(),
             0 => self.bytes(),
             1 => self.arbitrary_json(3).into_bytes(),
             2 => {
@@ -255,7 +264,7 @@ impl RequestGenerator {
 
     /// Generates JSON for `field` that matches the schema or nearly matches it.
     fn value_for_schema(&mut self, field: &str, schema: &Value, depth: u32) -> String {
-        if depth == 0 || self.random.once_in(25) {
+        if depth == 0 || self.deviates(25) {
             return self.arbitrary_json(depth);
         }
         if let Some(name) = schema["$ref"].as_str() {
@@ -285,7 +294,7 @@ impl RequestGenerator {
         } else if has_type("string") {
             Value::from(self.name(field)).to_string()
         } else if has_type("integer") || has_type("number") {
-            let numbers = if self.random.once_in(4) {
+            let numbers = if self.deviates(4) {
                 &[]
             } else {
                 plausible_values(field)
@@ -309,7 +318,12 @@ impl RequestGenerator {
             .collect();
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
             let is_required = required.contains(&name.as_str());
-            if (is_required && !self.random.once_in(25)) || (!is_required && self.random.once_in(6)) {
+            let is_present = if is_required {
+                !self.deviates(25)
+            } else {
+                self.random.once_in(if self.is_plain { 20 } else { 6 })
+            };
+            if is_present {
                 members.push(format!(
                     "\"{name}\":{}",
                     self.value_for_schema(name, property, depth - 1)
@@ -320,7 +334,7 @@ impl RequestGenerator {
             let value = self.random.below(3);
             members.push(format!("\"zone\":\"{value}\""));
         }
-        if self.random.once_in(15) {
+        if self.deviates(15) {
             let name = Value::from(self.name(""));
             members.push(format!("{name}:{}", self.arbitrary_json(depth - 1)));
         }
