@@ -94,7 +94,7 @@ fn lost_site_is_recovered_as_written() -> anyhow::Result<()> {
         for (name, seed) in VOLUMES.into_iter().zip(1..) {
             a.ok(&format!("volume create {name} 8Mi"))?;
             a.ok(&format!(
-                "volume set {name} --property app=shop,kubernetes/claim={name}"
+                "volume set {name} --property app=shop,kubernetes/namespace=shop,kubernetes/claim={name}"
             ))?;
             fill(Volume::of(a, name), 2, seed)?;
         }
