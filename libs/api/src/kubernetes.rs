@@ -54,6 +54,11 @@ pub fn has_claim(properties: &BTreeMap<String, String>) -> bool {
 }
 
 impl Mirror {
+    /// See [`label`].
+    pub fn label(&self) -> String {
+        label(&self.name, claim(&self.properties).as_deref())
+    }
+
     /// YAML of a PersistentVolume for the mirror's volume, and of a claim that is bound to it. Deleting them keeps
     /// the volume. Each document starts with `---`, so the results for several mirrors can be concatenated.
     pub fn manifests(&self) -> String {

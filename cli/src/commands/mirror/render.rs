@@ -110,7 +110,7 @@ pub(super) fn outcome(mirror: &Mirror) -> String {
     if let (MirrorState::Standby, Some(snapshot)) = (mirror.state, &mirror.diverged_snapshot) {
         line.extend(["; snapshot ", name, "@", snapshot, " keeps its diverged data"]);
     }
-    format!("volume {name} is {}\n", printable(&line))
+    format!("volume {} is {}\n", mirror.label(), printable(&line))
 }
 
 pub(super) fn warn(mirror: &Mirror) {
@@ -120,7 +120,7 @@ pub(super) fn warn(mirror: &Mirror) {
         .chain(&mirror.reason)
         .chain(&mirror.warnings)
     {
-        note(&format!("warning: {}: {}", mirror.name, printable(warning)));
+        note(&format!("warning: {}: {}", mirror.label(), printable(warning)));
     }
 }
 

@@ -51,7 +51,10 @@ pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Fail
             .iter()
             .all(|key| key.open("", one.wrapped_key.as_deref()).is_err())
     };
-    let others: Vec<String> = volumes.extract_if(.., has_neither).map(|one| one.name).collect();
+    let others: Vec<String> = volumes
+        .extract_if(.., has_neither)
+        .map(|one| one.label())
+        .collect();
     if volumes.is_empty() {
         let title = format!("no volume has the key in {}", args.key_file.display());
         return Err(Failure::new(Exit::Unauthorized, title).help("pass the file with the current key"));
@@ -59,7 +62,7 @@ pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Fail
     if !others.is_empty() {
         context.out.remark(&format!(
             "these volumes have neither key, and keep theirs: {}",
-            others.join(" ")
+            others.join(", ")
         ));
     }
     let trash = context.client.deleted_volumes(&Filter::default()).await?;
@@ -67,9 +70,10 @@ pub(super) async fn rekey(context: &Context, args: RekeyArgs) -> Result<(), Fail
         .iter()
         .filter(|one| old.open("", one.wrapped_key.as_deref()).is_ok())
     {
-        context
-            .out
-            .remark(&format!("volume {} in the trash keeps the old key", volume.name));
+        context.out.remark(&format!(
+            "volume {} in the trash keeps the old key",
+            volume.label()
+        ));
     }
     context
         .out
@@ -87,8 +91,8 @@ async fn rekey_one(
     name: &str,
     (old, new, key_name): (&KeyFile, &KeyFile, Option<&str>),
 ) -> Result<(), Failure> {
-    let object = format!("volume {name}");
     let volume = context.client.volume(name).await?;
+    let object = format!("volume {}", volume.label());
     let current = volume.wrapped_key;
     let wrapped = match new.open(&object, current.as_deref()) {
         Ok(_) if key_name.is_some() && key_name != volume.key_name.as_deref() => {
@@ -97,7 +101,7 @@ async fn rekey_one(
         Ok(_) => {
             return context.out.done(
                 &Done::new("volume", name, "unchanged"),
-                &format!("volume {name} already has the new key, nothing was changed"),
+                &format!("{object} already has the new key, nothing was changed"),
             );
         }
         Err(wrong) if wrong.exit == Exit::Unauthorized => {
@@ -113,6 +117,6 @@ async fn rekey_one(
     context.send(calls::rekey_volume(name, &rekey)).await?;
     context.out.done(
         &Done::new("volume", name, "rekeyed"),
-        &format!("volume {name} has the new key"),
+        &format!("{object} has the new key"),
     )
 }
