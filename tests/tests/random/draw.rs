@@ -219,7 +219,8 @@ impl Draw {
             let (_, _, command) = self.of_groups(&groups);
             template = template.replace("COMMAND", command.split("; ").next().unwrap_or_default());
         } else if FEATURES.contains(&operation.0) && !template.contains("ok-to-stop") && self.chance(4) {
-            return self.run(world, &format!("{template} --dry-run")).map(drop);
+            let commands = template.split("; write ").next().unwrap_or_default();
+            return self.run(world, &format!("{commands} --dry-run")).map(drop);
         }
         let outcome = self.run(world, &template)?;
         world.summary.count(operation.2, outcome, 1);
