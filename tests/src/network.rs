@@ -307,6 +307,12 @@ impl Network {
         ip(&format!("netns exec {} tc qdisc {change}", self.name("switch")))
     }
 
+    /// Limits the traffic from a machine to `kbits` kbit/s, for the rest of the network's life.
+    pub fn throttle_uplink(&self, machine: &str, kbits: u32) -> anyhow::Result<()> {
+        let limit = format!("tc qdisc replace dev eth0 root tbf rate {kbits}kbit burst 4k latency 200ms");
+        ip(&format!("netns exec {} {limit}", self.name(machine)))
+    }
+
     /// Lets idle TCP connections keep their windows, as on many servers. A burst then fills a slow link at once.
     pub fn keep_idle_tcp_windows(&self) -> anyhow::Result<()> {
         self.machines.iter().try_for_each(|machine| {

@@ -30,7 +30,7 @@ enum Audience {
 }
 
 /// The callers that each method allows.
-const ALLOWED_CALLERS: [(&str, Audience); 19] = [
+const ALLOWED_CALLERS: [(&str, Audience); 20] = [
     // Authenticated by the join token in the request.
     ("/stor.trust.v1.Members/Join", Audience::Public),
     ("/stor.trust.v1.Members/CheckEnrollment", Audience::Public),
@@ -41,6 +41,7 @@ const ALLOWED_CALLERS: [(&str, Audience); 19] = [
     ("/stor.trust.v1.Members/Authority", Audience::Controllers),
     ("/stor.trust.v1.Members/Succeed", Audience::Controllers),
     ("/stor.satellite.v1.Satellites/Session", Audience::Nodes),
+    ("/stor.satellite.v1.Satellites/DeliverChunk", Audience::Nodes),
     ("/stor.satellite.v1.Relay/Tunnel", Audience::Nodes),
     ("/stor.peer.v1.Peer/Append", Audience::Controllers),
     ("/stor.peer.v1.Peer/Raft", Audience::Controllers),

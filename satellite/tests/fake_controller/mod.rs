@@ -125,6 +125,15 @@ impl Satellites for Service {
             }
         }
     }
+
+    async fn deliver_chunk(
+        &self,
+        _: Request<proto::ChunkResponse>,
+    ) -> Result<Response<proto::ChunkDelivered>, Status> {
+        Err(Status::unimplemented(
+            "this controller has not announced the call",
+        ))
+    }
 }
 
 /// Issues credentials from the CA that all of these tests share.

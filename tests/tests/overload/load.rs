@@ -91,11 +91,7 @@ impl<'a> Load<'a> {
     }
 
     fn check_nothing_failed(&self) -> anyhow::Result<()> {
-        let mut events = self.cluster.run(self.cluster.client().events(0))?;
-        events.retain(|event| {
-            ["replica-removed", "replica-slow", "node-offline"].contains(&event.kind.as_str())
-        });
-        ensure!(events.is_empty(), "load alone caused {events:#?}");
+        check_no_failure_events(self.cluster)?;
         // Requests are sent again only on a new connection.
         for engine in fs::read_dir(self.cluster.dir().join(CLIENT).join("engines"))? {
             let log = fs::read_to_string(engine?.path().join("engine.log"))?;
@@ -144,4 +140,11 @@ fn fio(uris: &[String], options: &[&str]) -> anyhow::Result<Vec<f64>> {
     bytes
         .filter(|bytes| bytes.len() == uris.len())
         .with_context(|| format!("the report is incomplete: {report}"))
+}
+
+pub(super) fn check_no_failure_events(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut events = cluster.run(cluster.client().events(0))?;
+    events.retain(|event| ["replica-removed", "replica-slow", "node-offline"].contains(&event.kind.as_str()));
+    ensure!(events.is_empty(), "load alone caused {events:#?}");
+    Ok(())
 }

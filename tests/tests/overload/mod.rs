@@ -8,8 +8,10 @@ use stor_tests::cluster::{self, CLIENT, Cluster, machine_of};
 use stor_tests::disk_limit::DiskLimit;
 use stor_tests::network::Network;
 use stor_tests::skip;
+use stor_tests::volume::Volume;
 
-use self::load::{Load, NODES};
+use self::load::{Load, NODES, check_no_failure_events};
+use crate::backups::{MIB, digest, fill};
 
 const HARD_DISK_IOPS: u32 = 150;
 const SLOW_LINK_KBITS: u32 = 50_000;
@@ -79,5 +81,23 @@ fn check_full_links(direction: &str, receivers: &[&str]) -> anyhow::Result<()> {
         );
         throttle(None)?;
         load.verify()
+    })
+}
+
+#[test]
+fn export_over_a_slow_link_leaves_its_node_online() -> anyhow::Result<()> {
+    /// The chunks that the leader asks for at a time need five seconds.
+    const UPLINK_KBITS: u32 = 7_000;
+    on_machines("a slow link", None, |cluster| {
+        let node = if cluster.leader()? == "c2" { "s1" } else { "s2" };
+        let volume = Volume::create(cluster, "db1", 12 * MIB, &[node])?;
+        fill(volume, 12, 1)?;
+        cluster
+            .network()?
+            .throttle_uplink(&machine_of(node), UPLINK_KBITS)?;
+        let image = cluster.scratch().join("db1.img");
+        cluster.storctl_line(&format!("volume export db1 {}", image.display()))?;
+        ensure!(digest(&image)? == digest(&volume.files(node)?.0)?);
+        check_no_failure_events(cluster)
     })
 }

@@ -37,8 +37,9 @@ use stor_pki::{Caller, KeyId, Role};
 use stor_proto::Features;
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
-    CheckRequest, ChunkRequest, FindChangedBlocks, FromController, FromSatellite, ProbeRequest,
-    RemoteRequest, ScanRequest, UsageRequest, Welcome, from_controller, from_satellite,
+    CheckRequest, ChunkDelivered, ChunkRequest, ChunkResponse, FindChangedBlocks, FromController,
+    FromSatellite, ProbeRequest, RemoteRequest, ScanRequest, UsageRequest, Welcome, from_controller,
+    from_satellite,
 };
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -55,6 +56,7 @@ use self::publisher::Publisher;
 use self::request_limit::RequestLimit;
 use self::status::StatusReceiver;
 use crate::cluster::{Claim, Cluster, Liveness, Outgoing, error_status, https, not_leader};
+use crate::security::enrollment;
 use stor_catalogue::recovery::{self, Timeline};
 use stor_host::log_limit::SharedLogLimiter;
 
@@ -124,6 +126,19 @@ impl Satellites for Service {
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+    }
+
+    async fn deliver_chunk(
+        &self,
+        request: Request<ChunkResponse>,
+    ) -> Result<Response<ChunkDelivered>, Status> {
+        let node = Caller::require(&request, Role::Node)?.clone();
+        enrollment::check_key(&self.cluster, &node, &Caller::key_of(&request)).await?;
+        let chunk = request.into_inner();
+        self.cluster
+            .sessions
+            .complete::<ChunkRequest>(&node.name, chunk.id, chunk);
+        Ok(Response::new(ChunkDelivered {}))
     }
 }
 

@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::chunks::Delivery;
 use super::error::SessionError;
 use super::silence::Silence;
 use super::{Connection, FromController, FromSatellite, RESPONSE_TIMEOUT, Session, channel, send};
@@ -65,7 +66,11 @@ impl Session {
         let heartbeat = welcome
             .heartbeat_ms
             .clamp(*HEARTBEAT_RANGE_MS.start(), *HEARTBEAT_RANGE_MS.end());
+        // A follower carries only one tunnel for each node.
+        let direct = (features.contains(Features::CHUNK_CALLS) && route.relay.is_none())
+            .then(|| (route.address.clone(), self.connector.clone()));
         Ok(Connection {
+            chunks: Delivery::start(outgoing.clone(), direct),
             outgoing,
             incoming,
             heartbeat: Duration::from_millis(heartbeat.into()),

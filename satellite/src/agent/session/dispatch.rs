@@ -38,7 +38,7 @@ impl Session {
                 self.forward_command(command).await
             }
             Some(FromController::ChunkRequest(request)) => {
-                self.forward_command(Command::Chunk(request, connection.outgoing.clone()))
+                self.forward_command(Command::Chunk(request, connection.chunks.sender()))
                     .await
             }
             Some(FromController::ProbeRequest(request)) => {

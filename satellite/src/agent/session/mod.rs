@@ -14,6 +14,7 @@
 //!   blocked on a disk.
 
 mod channel;
+mod chunks;
 mod connect;
 mod dispatch;
 mod error;
@@ -96,7 +97,7 @@ pub enum Command {
     /// Find the allocated or changed extents of a snapshot replica, and send the response to this channel.
     FindChanges(proto::FindChangedBlocks, mpsc::Sender<proto::FromSatellite>),
     /// Write or read a chunk of an import or export, and send the response to this channel.
-    Chunk(proto::ChunkRequest, mpsc::Sender<proto::FromSatellite>),
+    Chunk(proto::ChunkRequest, mpsc::Sender<proto::ChunkResponse>),
     /// Probe the replicas of a volume, and send the response to this channel.
     Probe(proto::ProbeRequest, mpsc::Sender<proto::FromSatellite>),
     /// Scan the node's disks, and send the response to this channel.
@@ -133,6 +134,7 @@ pub struct Session {
 struct Connection {
     outgoing: mpsc::Sender<proto::FromSatellite>,
     incoming: Streaming<proto::FromController>,
+    chunks: chunks::Delivery,
     heartbeat: Duration,
     status: StatusSender,
     /// The revision of the last desired state on this connection.

@@ -3,7 +3,7 @@
 use std::io;
 
 use stor_api::transfer::{MAX_CHUNK_BYTES, chunk_checksum};
-use stor_proto::satellite::{self as proto, ChunkRequest, ChunkResponse, from_satellite::Kind};
+use stor_proto::satellite::{self as proto, ChunkRequest, ChunkResponse};
 use stor_replication::ids::ReplicaId;
 use stor_replication::range::ByteRange;
 use tokio::sync::{Semaphore, mpsc};
@@ -34,12 +34,10 @@ impl Storage {
     pub(in crate::agent) fn serve_chunk(
         &self,
         request: ChunkRequest,
-        responses: mpsc::Sender<proto::FromSatellite>,
+        responses: mpsc::Sender<ChunkResponse>,
     ) {
         let id = request.id;
-        let message = move |response| proto::FromSatellite {
-            kind: Some(Kind::ChunkResponse(ChunkResponse { id, ..response })),
-        };
+        let message = move |response| ChunkResponse { id, ..response };
         let admitted = PERMITS
             .try_acquire()
             .map_err(|_| "the node's disks are busy".to_owned());
