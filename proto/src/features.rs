@@ -18,12 +18,12 @@ impl Features {
     /// The satellite runs with `--rejoin`, so its node may be deleted while it is offline.
     pub const REJOIN: Self = Self(1 << 14);
 
-    /// The leader serves `DeliverChunk`.
-    pub const CHUNK_CALLS: Self = Self(1 << 29);
+    /// The leader serves `DeliverChunks`.
+    pub const CHUNK_STREAM: Self = Self(1 << 29);
 
     /// Every feature of this version.
     pub const SUPPORTED: Self =
-        Self(Self::PREVIOUS_RELEASE.0 | Self::DELTAS.0 | Self::REJOIN.0 | Self::CHUNK_CALLS.0);
+        Self(Self::PREVIOUS_RELEASE.0 | Self::DELTAS.0 | Self::REJOIN.0 | Self::CHUNK_STREAM.0);
 
     /// The features that this version shares with a peer that announced `bits`.
     pub fn shared_with(bits: u64) -> Self {

@@ -41,7 +41,7 @@ const ALLOWED_CALLERS: [(&str, Audience); 20] = [
     ("/stor.trust.v1.Members/Authority", Audience::Controllers),
     ("/stor.trust.v1.Members/Succeed", Audience::Controllers),
     ("/stor.satellite.v1.Satellites/Session", Audience::Nodes),
-    ("/stor.satellite.v1.Satellites/DeliverChunk", Audience::Nodes),
+    ("/stor.satellite.v1.Satellites/DeliverChunks", Audience::Nodes),
     ("/stor.satellite.v1.Relay/Tunnel", Audience::Nodes),
     ("/stor.peer.v1.Peer/Append", Audience::Controllers),
     ("/stor.peer.v1.Peer/Raft", Audience::Controllers),

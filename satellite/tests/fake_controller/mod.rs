@@ -126,10 +126,10 @@ impl Satellites for Service {
         }
     }
 
-    async fn deliver_chunk(
+    async fn deliver_chunks(
         &self,
-        _: Request<proto::ChunkResponse>,
-    ) -> Result<Response<proto::ChunkDelivered>, Status> {
+        _: Request<Streaming<proto::ChunkResponse>>,
+    ) -> Result<Response<proto::ChunksDelivered>, Status> {
         Err(Status::unimplemented(
             "this controller has not announced the call",
         ))

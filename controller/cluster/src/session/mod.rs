@@ -37,7 +37,7 @@ use stor_pki::{Caller, KeyId, Role};
 use stor_proto::Features;
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
-    CheckRequest, ChunkDelivered, ChunkRequest, ChunkResponse, FindChangedBlocks, FromController,
+    CheckRequest, ChunkRequest, ChunkResponse, ChunksDelivered, FindChangedBlocks, FromController,
     FromSatellite, ProbeRequest, RemoteRequest, ScanRequest, UsageRequest, Welcome, from_controller,
     from_satellite,
 };
@@ -128,17 +128,23 @@ impl Satellites for Service {
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
-    async fn deliver_chunk(
+    async fn deliver_chunks(
         &self,
-        request: Request<ChunkResponse>,
-    ) -> Result<Response<ChunkDelivered>, Status> {
+        request: Request<Streaming<ChunkResponse>>,
+    ) -> Result<Response<ChunksDelivered>, Status> {
         let node = Caller::require(&request, Role::Node)?.clone();
+        let sessions = &self.cluster.sessions;
+        // A new key ends the session. So one check, after the session is known, holds for the whole call.
+        let session = sessions
+            .current(&node.name)
+            .ok_or_else(|| Status::failed_precondition("the node has no session"))?;
         enrollment::check_key(&self.cluster, &node, &Caller::key_of(&request)).await?;
-        let chunk = request.into_inner();
-        self.cluster
-            .sessions
-            .complete::<ChunkRequest>(&node.name, chunk.id, chunk);
-        Ok(Response::new(ChunkDelivered {}))
+        let mut chunks = request.into_inner();
+        while let Some(Some(chunk)) = session.ended.run_until_cancelled(chunks.next()).await {
+            let chunk = chunk?;
+            sessions.complete::<ChunkRequest>(&node.name, chunk.id, chunk);
+        }
+        Ok(Response::new(ChunksDelivered {}))
     }
 }
 

@@ -67,7 +67,7 @@ impl Session {
             .heartbeat_ms
             .clamp(*HEARTBEAT_RANGE_MS.start(), *HEARTBEAT_RANGE_MS.end());
         // A follower carries only one tunnel for each node.
-        let direct = (features.contains(Features::CHUNK_CALLS) && route.relay.is_none())
+        let direct = (features.contains(Features::CHUNK_STREAM) && route.relay.is_none())
             .then(|| (route.address.clone(), self.connector.clone()));
         Ok(Connection {
             chunks: Delivery::start(outgoing.clone(), direct),
