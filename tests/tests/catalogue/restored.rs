@@ -395,7 +395,7 @@ fn snapshot_survives_a_backup_that_was_taken_during_its_move() -> anyhow::Result
         cluster.pause_at(
             "s2",
             "recopy-flushed",
-            || run("replica move db1 --from s1 --to s2"),
+            || run("replica move db1 --from s1 --to s2 --no-wait"),
             || run(&format!("controller backup {}", backup.display())),
         )?;
         wait_for_only_replica()?;
