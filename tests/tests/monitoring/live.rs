@@ -48,7 +48,7 @@ fn metrics_pass_promtool_cover_the_queries_and_survive_a_leader_change() -> anyh
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         volume.fill(&volume.attach_socket()?, 64)?;
         for tenant in ["alpha", "beta"] {
-            cluster.storctl_line(&format!("tenant create {tenant}"))?;
+            cluster.storctl_line(&format!("tenant create {tenant} --quota 1Ti"))?;
             cluster.storctl_line(&format!(
                 "node create {tenant}-node 127.0.0.1 --diskless --tenant {tenant}"
             ))?;
@@ -57,12 +57,14 @@ fn metrics_pass_promtool_cover_the_queries_and_survive_a_leader_change() -> anyh
             ))?;
         }
         let leader = cluster.leader()?;
-        let io = [
+        let measured = [
+            "stor_tenant_provisioned_bytes{tenant=\"alpha\"",
+            "stor_tenant_provisioned_bytes{tenant=\"beta\"",
             "stor_volume_io_latency_seconds_count{volume=\"db1\",node=\"k1\",operation=\"write\"}",
             "stor_volume_io_seconds_total{volume=\"db1\",node=\"k1\"}",
             "stor_replica_io_latency_seconds_count{volume=\"db1\",node=\"s2\",",
         ];
-        let private = wait_positive(cluster, &leader, "/api/v1/metrics", &io)?;
+        let private = wait_positive(cluster, &leader, "/api/v1/metrics", &measured)?;
         let public = wait_positive(
             cluster,
             &leader,
