@@ -12,8 +12,10 @@ use std::{fs, thread};
 
 use anyhow::ensure;
 use serde_json::Value;
-use stor_tests::cluster::{self, Cluster};
+use stor_tests::cluster::Cluster;
 use stor_tests::{http, wait};
+
+use crate::transfers::nbd::{self, with_qemu};
 
 const COMMANDS: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -117,10 +119,11 @@ fn matches(request: &str, method: &str, template: &str) -> bool {
 
 #[test]
 fn no_committed_change_is_reported_as_not_done() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    with_qemu(|cluster| {
         let dir = cluster.scratch();
         fs::create_dir(dir.join("two"))?;
-        fs::write(dir.join("image"), vec![1; 1 << 20])?;
+        fs::write(dir.join("disk.raw"), vec![1; 1 << 20])?;
+        let _export = nbd::Server::start(cluster, 0)?;
         for key in ["key", "new-key"] {
             fs::write(dir.join(key), format!("a passphrase that is long enough: {key}"))?;
         }
@@ -133,8 +136,8 @@ fn no_committed_change_is_reported_as_not_done() -> anyhow::Result<()> {
 
         let mut problems = Vec::new();
         for line in fs::read_to_string(COMMANDS)?.lines() {
+            let mut line = line.replace("{export}", &nbd::address(cluster));
             // A run names its backups after the time.
-            let mut line = line.to_owned();
             if line.contains("{group}") {
                 line = line.replace(
                     "{group}",

@@ -3,7 +3,7 @@
 mod downloads;
 mod faults;
 mod images;
-mod nbd;
+pub(crate) mod nbd;
 mod tenants;
 
 use std::fs::File;

@@ -19,11 +19,11 @@ use crate::backups::{MIB, check_replicas, digest, wait_until_done};
 
 const SLOTS: usize = 8192;
 
-struct Server(Child);
+pub(crate) struct Server(Child);
 
 impl Server {
     /// Serves `disk.raw` at `rate` bytes per second, where 0 is no limit.
-    fn start(cluster: &Cluster, rate: u64) -> anyhow::Result<Self> {
+    pub(crate) fn start(cluster: &Cluster, rate: u64) -> anyhow::Result<Self> {
         let arguments = format!(
             "--read-only --persistent --shared=0 --bind 127.0.0.1 --port {} --object throttle-group,id=slow,x-bps-total={rate} \
              --image-opts driver=throttle,throttle-group=slow,file.driver=raw,file.file.filename=disk.raw",
@@ -44,11 +44,11 @@ impl Drop for Server {
     }
 }
 
-fn address(cluster: &Cluster) -> String {
+pub(crate) fn address(cluster: &Cluster) -> String {
     format!("127.0.0.1:{}", cluster.spare_port(0))
 }
 
-fn with_qemu(test: fn(&Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub(crate) fn with_qemu(test: fn(&Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     if std::process::Command::new("qemu-nbd")
         .arg("--version")
         .output()
