@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use stor_tests::clients::run_ok;
-use stor_tests::cluster::{CLIENT, STORAGE};
+use stor_tests::cluster::{CLIENT, Cluster, STORAGE};
 use stor_tests::volume::Volume;
 
 use super::draw::{Draw, Place};
@@ -30,6 +30,7 @@ const MIN_ROUNDS: usize = 8;
 type Sample = BTreeMap<String, [u64; 4]>;
 
 pub(super) fn soak(world: &mut World, first_seed: u64, time: Duration) -> anyhow::Result<()> {
+    restart_with_one_heap(&world.site.cluster)?;
     // The first `wait` makes the controller build its OpenAPI document, which grows the heap by 10 MiB, once. A run may
     // draw that command at any time.
     world.step("steady")?;
@@ -47,10 +48,23 @@ pub(super) fn soak(world: &mut World, first_seed: u64, time: Duration) -> anyhow
     check_flat(&samples)
 }
 
+fn daemons(cluster: &Cluster) -> Vec<&str> {
+    [cluster.controllers(), &STORAGE, &[CLIENT]].concat()
+}
+
+/// glibc gives threads heaps of their own. Each grows to its peak at a random time, which would look like a leak.
+fn restart_with_one_heap(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.kill(&daemons(cluster))?;
+    for name in daemons(cluster) {
+        cluster.start_one(name, &[("MALLOC_ARENA_MAX", "1")])?;
+    }
+    cluster.wait_healthy()
+}
+
 fn measure(world: &World) -> anyhow::Result<Sample> {
     let cluster = &world.site.cluster;
     let mut pids = vec![("engine", Volume::of(cluster, STEADY_VOLUME).engine(CLIENT)?)];
-    for name in cluster.controllers().iter().chain(&STORAGE).chain([&CLIENT]) {
+    for name in daemons(cluster) {
         pids.push((
             name,
             cluster.pid(name).with_context(|| format!("{name} has exited"))?,
