@@ -198,6 +198,11 @@ fn check_crash(cluster: &Cluster, ordered: &OrderedWriter, point: &str) -> anyho
         })
     })?;
     println!("crashed at {point}: the snapshot is {state:?}");
+    // Writes are not quiesced yet, so the other replica takes the snapshot alone.
+    ensure!(
+        state == SnapshotState::Ready || !FAILPOINTS[..2].contains(&point),
+        "writes have waited at {point}"
+    );
     ordered.wait_for_round()?;
     Volume::of(cluster, "db1").wait_in_sync()?;
     if state != SnapshotState::Ready {

@@ -27,7 +27,7 @@ use crate::time::Time;
 use crate::volume_row::{Change, SnapshotFailReason};
 use crate::wire::{Kind, SNAPSHOT_STARTED, Status};
 
-/// Maximum time for which writes are quiesced for a snapshot. Kernels and applications tolerate this delay. A
+/// Maximum time for which a write waits for a snapshot. Kernels and applications tolerate this delay. A
 /// snapshot that shares blocks takes milliseconds, and a copy-on-write snapshot only has to be started.
 pub const QUIESCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of recent quiesce durations that are kept to compute the 99th percentile.
@@ -77,7 +77,7 @@ struct Attempt {
     /// Distinguishes the responses to this attempt from those to earlier ones.
     number: u64,
     stage: Stage,
-    /// The time since which writes are quiesced.
+    /// Set while writes are quiesced: the time from which [`QUIESCE_TIMEOUT`] counts.
     quiesced_since: Option<Time>,
     /// The view in which writes were quiesced.
     view: View,
@@ -182,6 +182,7 @@ impl<P: Payload> Engine<P> {
 
     /// Advances the snapshot attempt as far as possible.
     pub(super) fn poll_snapshot(&mut self, now: Time, out: &mut Vec<Command<P>>) {
+        self.discount_idle_quiesce(now);
         let Some(attempt) = &self.snapshots.attempt else {
             return self.begin_snapshot(now);
         };
@@ -217,6 +218,19 @@ impl<P: Payload> Engine<P> {
         {
             self.snapshots.begin(now, snapshot, self.row.view);
             self.needs_advance = true;
+        }
+    }
+
+    /// Restarts the timeout while no write waits. Once the replicas create the snapshot, it runs in any case, so that
+    /// it ends before their request timeout.
+    //= docs/dev/replication.md#S5
+    fn discount_idle_quiesce(&mut self, now: Time) {
+        if let Some(attempt) = &mut self.snapshots.attempt
+            && let Stage::Draining | Stage::Flushing { .. } | Stage::Holding = attempt.stage
+            && self.snapshots.blocked_writes.is_empty()
+            && self.backlog.len() == 0
+        {
+            attempt.quiesced_since = Some(now);
         }
     }
 

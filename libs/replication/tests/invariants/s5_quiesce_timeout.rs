@@ -50,6 +50,30 @@ fn slow_replica_blocks_writes_only_until_the_timeout() {
 }
 
 #[test]
+fn slow_flush_does_not_count_while_no_write_waits() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    rig.request_snapshot(Some(1), false);
+    rig.run_if(4000, |sent| sent.header.kind != Kind::Flush);
+    rig.run_if(4000, |sent| sent.header.kind != Kind::Snapshot);
+    rig.run(50);
+    std::assert_matches!(rig.proposed[..], [(_, Change::SnapshotReady { .. })]);
+}
+
+#[test]
+fn wait_for_the_group_counts_from_the_first_write() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    rig.request_snapshot(Some(1), true);
+    rig.run(20_000);
+    rig.write(1, block(0));
+    rig.run(4700);
+    assert!(!rig.is_done(1));
+    assert_eq!(rig.proposed, []);
+    rig.run(400);
+    assert!(rig.is_done(1));
+    std::assert_matches!(rig.proposed[..], [(_, Change::SnapshotFailed { .. })]);
+}
+
+#[test]
 fn slow_snapshot_does_not_cause_a_removal() {
     let mut rig = Rig::serving(row(&[A, B], &[], 1));
     rig.request_snapshot(Some(1), false);

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use stor_host::lock;
 use stor_replication::replica::SnapshotError;
 
+use super::placeholder::Vacated;
 use crate::pool::snapshots::SnapshotReplicaKey;
 
 /// Maximum time for which a finished preparation waits for the others. It must be well below the minute in
@@ -30,10 +31,13 @@ pub(crate) struct Preparations(Mutex<Table>);
 /// The volume group and the state of each preparation.
 type Table = BTreeMap<SnapshotReplicaKey, (String, State)>;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The result of a preparation. It has the placeholder while that is vacated and unused.
+type Prepared = Result<Option<Vacated>, SnapshotError>;
+
+#[derive(PartialEq, Eq, Debug)]
 enum State {
     Running,
-    Finished(Instant, Result<(), SnapshotError>),
+    Finished(Instant, Prepared),
 }
 
 impl Preparations {
@@ -43,7 +47,7 @@ impl Preparations {
         &'static self,
         key: SnapshotReplicaKey,
         group: &str,
-        prepare: impl FnOnce() -> Result<(), SnapshotError> + Send + 'static,
+        prepare: impl FnOnce() -> Prepared + Send + 'static,
     ) -> Result<(), SnapshotError> {
         let mut all = lock(&self.0);
         if let Some(result) = response(&mut all, key, Instant::now()) {
@@ -71,7 +75,15 @@ impl Preparations {
 
     /// Whether this process has created the placeholder.
     pub(crate) fn has_succeeded(&self, key: SnapshotReplicaKey) -> bool {
-        matches!(lock(&self.0).get(&key), Some((_, State::Finished(_, Ok(())))))
+        matches!(lock(&self.0).get(&key), Some((_, State::Finished(_, Ok(_)))))
+    }
+
+    /// The placeholder, unless an earlier attempt has taken it.
+    pub(super) fn take_vacated(&self, key: SnapshotReplicaKey) -> Option<Vacated> {
+        match lock(&self.0).get_mut(&key)? {
+            (_, State::Finished(_, Ok(vacated))) => vacated.take(),
+            _ => None,
+        }
     }
 }
 
@@ -84,10 +96,9 @@ fn response(all: &mut Table, key: SnapshotReplicaKey, now: Instant) -> Option<Re
         .any(|(of, state)| of == group && *state == State::Running);
     Some(match *state {
         State::Running => Err(SnapshotError::Unknown),
-        State::Finished(at, Ok(())) if any_running && now - at < OTHERS_TIMEOUT => {
-            Err(SnapshotError::Unknown)
-        }
-        State::Finished(_, result) => result,
+        State::Finished(at, Ok(_)) if any_running && now - at < OTHERS_TIMEOUT => Err(SnapshotError::Unknown),
+        State::Finished(_, Ok(_)) => Ok(()),
+        State::Finished(_, Err(error)) => Err(error),
     })
 }
 
@@ -115,7 +126,7 @@ mod tests {
     #[test]
     fn other_volume_groups_are_not_awaited() {
         let now = Instant::now();
-        let mut all = in_one_group([(key(1), State::Finished(now, Ok(())))]);
+        let mut all = in_one_group([(key(1), State::Finished(now, Ok(None)))]);
         all.insert(key(2), ("other".to_owned(), State::Running));
         assert_eq!(response(&mut all, key(1), now), Some(Ok(())));
     }
@@ -124,7 +135,7 @@ mod tests {
     fn success_waits_for_other_preparations_but_failure_does_not() {
         let now = Instant::now();
         let mut all = in_one_group([
-            (key(1), State::Finished(now, Ok(()))),
+            (key(1), State::Finished(now, Ok(None))),
             (key(2), State::Running),
             (key(3), State::Finished(now, Err(SnapshotError::NoSpace))),
         ]);
@@ -139,7 +150,7 @@ mod tests {
     #[test]
     fn only_finished_preparations_expire() {
         let now = Instant::now();
-        let mut all = in_one_group([(key(1), State::Finished(now, Ok(()))), (key(2), State::Running)]);
+        let mut all = in_one_group([(key(1), State::Finished(now, Ok(None))), (key(2), State::Running)]);
         assert_eq!(response(&mut all, key(1), now + RESULT_TTL), None);
         assert_eq!(response(&mut all, key(2), now + RESULT_TTL), NOT_YET);
     }

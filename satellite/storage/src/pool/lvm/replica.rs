@@ -143,7 +143,9 @@ pub(crate) fn check_snapshot(
         let name = ThinStore::snapshot_name(volume, snapshot, replica);
         let size = store.active_size(&ThinStore::name(volume, replica, Part::Data));
         size.and_then(|size| replace(&store, &name, || store.create_volume(&name, size)))
-            .map_err(|error| log_failure(&store, &error))
+            .map_err(|error| log_failure(&store, &error))?;
+        // If this fails, `create_snapshot` tries again and reports the error.
+        Ok(store.vacate(&name).ok())
     })
 }
 
@@ -175,7 +177,10 @@ pub(crate) fn create_snapshot(
     let name = ThinStore::snapshot_name(volume, snapshot, replica);
     if PREPARATIONS.has_succeeded(key) {
         let start = Instant::now();
-        match store.snapshot_into(&origin, &name) {
+        let vacated = PREPARATIONS
+            .take_vacated(key)
+            .map_or_else(|| store.vacate(&name), Ok);
+        match vacated.and_then(|vacated| store.snapshot_into(&origin, &name, vacated)) {
             Ok(()) => {
                 tracing::info!(%volume, %replica, %snapshot, elapsed = ?start.elapsed(), "thin snapshot created");
                 return Ok(());
@@ -268,7 +273,7 @@ mod tests {
         let (volume, replica) = replica();
         let snapshot = SnapshotId(Uuid::from_u128(5));
         let (_proceed, wait) = std::sync::mpsc::sync_channel::<()>(1);
-        let prepare = move || wait.recv().map_err(|_| SnapshotError::Failed);
+        let prepare = move || wait.recv().map(|()| None).map_err(|_| SnapshotError::Failed);
         PREPARATIONS
             .poll((volume, snapshot, replica), "blocked", prepare)
             .unwrap_err();
@@ -287,7 +292,7 @@ mod tests {
         store
             .create_volume(&ThinStore::snapshot_name(volume, key.1, replica), 4096)
             .unwrap();
-        PREPARATIONS.poll(key, "vg", || Ok(())).unwrap_err();
+        PREPARATIONS.poll(key, "vg", || Ok(None)).unwrap_err();
         while !PREPARATIONS.has_succeeded(key) {
             std::thread::yield_now();
         }

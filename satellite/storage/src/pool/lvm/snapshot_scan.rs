@@ -159,7 +159,7 @@ mod tests {
         let prepare = move || {
             wait.recv().unwrap();
             slow.create_volume(&placeholder, 1 << 20).unwrap();
-            Ok(())
+            Ok(None)
         };
         PREPARATIONS.poll(key, "vg", prepare).unwrap_err();
         let (action, size) = (SnapshotAction::Delete, 1 << 20);

@@ -50,12 +50,15 @@ fn locked() -> MutexGuard<'static, BTreeSet<PathBuf>> {
 mod tests {
     use super::*;
     use crate::pool::lvm::fixture::Machine;
+    use crate::pool::lvm::placeholder::Vacated;
 
     #[test]
     fn volume_is_not_suspended_while_another_operation_holds_it() {
         let (_machine, store) = Machine::with_replica();
         let held = SuspendLock::acquire(&store, "locked");
-        let error = store.snapshot_into("locked", "placeholder").unwrap_err();
+        let error = store
+            .snapshot_into("locked", "placeholder", Vacated::default())
+            .unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ResourceBusy);
         assert!(SuspendLock::try_acquire(&store, "unlocked").is_some());
         drop(held);
